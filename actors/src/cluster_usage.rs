@@ -52,7 +52,8 @@ impl ClusterUsage {
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Fails if the credential has as many event streams, uploads of chunks and MCP sessions as it may.
+    /// Fails if the credential has as many event streams, uploads of chunks and MCP sessions as it
+    /// may.
     pub fn may_open_stream(&self, principal: &Principal) -> Result<(), Refusal> {
         let limit = principal.tenant.streams(&self.context.limits);
         let has_room = self.connections.count(principal.credential).streams < limit.value;
@@ -69,6 +70,7 @@ impl ClusterUsage {
         if others.is_empty() {
             return;
         }
+
         let nodes = others.len() + 1;
         // Cleared before reading, so a node that joins meanwhile gets a full report next time.
         let whole = self.is_news.swap(false, Ordering::AcqRel);
@@ -84,13 +86,15 @@ impl ClusterUsage {
                 .agent_buckets()
                 .untold(nodes, KEYS_PER_REPORT_MAX),
         };
+
         loop {
             let rest = sockets.split_off(sockets.len().min(KEYS_PER_REPORT_MAX));
             usage.sockets = std::mem::replace(&mut sockets, rest);
             if usage.is_empty() {
                 return;
             }
-            // A peer that misses this undercounts until its session resets and it gets a full report.
+            // A peer that misses this undercounts until its session resets and it gets a full
+            // report.
             let _missed = self
                 .context
                 .cluster

@@ -35,7 +35,8 @@ pub struct Context {
     pub pubsub: Arc<PubSub>,
     pub quotas: Arc<Quotas>,
     pub(crate) journals: JournalClearing,
-    /// The ids of tasks and agents that any node has erased, for buffers that may hold their content.
+    /// The ids of tasks and agents that any node has erased, for buffers that may hold their
+    /// content.
     pub erased: broadcast::Sender<Vec<[u8; 16]>>,
     /// Notified when any node has erased an agent.
     pub agent_erased: Notify,
@@ -76,7 +77,8 @@ impl Context {
         })
     }
 
-    /// Counts records against their task's limit. Rewritten ones count again, until the limit has the store count.
+    /// Counts records against their task's limit. Rewritten ones count again, until the limit has
+    /// the store count.
     pub(crate) async fn admit_steps(
         &self,
         task: TaskId,
@@ -88,6 +90,7 @@ impl Context {
         if more == 0 {
             return Ok(());
         }
+
         let fits = |bytes: &Estimate| bytes.fits(more, limit.value as u64);
         // A quick first step is sent only once, when it has begun and ended.
         let is_first = writes.records.iter().any(|record| record.revision <= 2);
@@ -100,11 +103,13 @@ impl Context {
         if known.is_none() {
             bytes.set_count(self.store.step_bytes(task).await? as u64);
         }
+
         if !fits(&bytes) {
             return Err(
                 Refusal::field(ErrorCode::LimitReached, "records", "the task's step records are too large in total. Store large results as files, or use child tasks").at(&limit)
             );
         }
+
         bytes.add(more);
         self.step_bytes.insert(task, bytes);
         Ok(())

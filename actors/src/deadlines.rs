@@ -22,7 +22,8 @@ struct Found {
 impl Found {
     /// Takes the earliest deadline, and returns whether it has passed.
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
-        // Ignore a deadline that the last sweep could not end, or the sweep would be retried without a pause.
+        // Ignore a deadline that the last sweep could not end, or the sweep would be retried
+        // without a pause.
         let awaited = earliest.filter(|_| earliest != self.overdue);
         self.wait_ms =
             awaited.map(|deadline| deadline.ms_since(now).max(WAIT_MS_MIN).unsigned_abs());
@@ -44,8 +45,8 @@ impl Deadlines {
         }
     }
 
-    /// Reads the earliest deadline, and returns whether it has passed. Call it after a sweep, and every second, because any
-    /// node may store an earlier one.
+    /// Reads the earliest deadline, and returns whether it has passed. Call it after a sweep, and
+    /// every second, because any node may store an earlier one.
     pub async fn check(&self) -> StoreResult<bool> {
         let earliest = self.context.store.next_deadline().await?;
         Ok(self

@@ -1,4 +1,5 @@
-//! Decides which tasks a change of a negotiation or a team starts and wakes. The change's own transaction stores that.
+//! Decides which tasks a change of a negotiation or a team starts and wakes. The change's own
+//! transaction stores that.
 
 use std::sync::Arc;
 
@@ -57,6 +58,7 @@ impl DealEffects {
             writes.news.push((deal, result));
             return Ok(writes);
         };
+
         if after.opened_by == Side::Client {
             let provider = self.context.store.agent(after.provider.agent).await?;
             if let Some((handler, is_for_capability)) = provider
@@ -85,6 +87,7 @@ impl DealEffects {
                 );
             }
         }
+
         Ok(writes)
     }
 
@@ -96,6 +99,7 @@ impl DealEffects {
             .awaited_results
             .iter()
             .map(|(vote, result)| (Deal::Vote(team.id, *vote), Some(result.clone())));
+
         let mut writes = DealWrites {
             now,
             news: news.collect(),
@@ -108,6 +112,7 @@ impl DealEffects {
         else {
             return Ok(writes);
         };
+
         let deal = Deal::Vote(team.id, vote.id);
         let agent = vote.opened_by;
         let ends_at = vote.closes_at;
@@ -117,6 +122,7 @@ impl DealEffects {
             agent,
             ends_at,
         });
+
         let input = Json::of(&json!({
             "team_id": team.id, "team": team.name, "vote_id": vote.id, "text": vote.question, "options": vote.options,
         }));
@@ -134,6 +140,7 @@ impl DealEffects {
                 );
             }
         }
+
         Ok(writes)
     }
 
@@ -164,6 +171,7 @@ impl DealEffects {
             message_id: None,
             expires_at,
         };
+
         let task = TriggeredTask {
             recipient: to.id,
             owner: to.owner,

@@ -1,8 +1,10 @@
-//! Sends a task an event when its negotiation or vote has changed, and ends those of a task that has ended.
+//! Sends a task an event when its negotiation or vote has changed, and ends those of a task that
+//! has ended.
 //!
 //! Every step here may be repeated, so any node can finish what another has begun.
 //!
-//! A waiting task has a row in `deal_waits`. The transaction that changes the task or the deal marks that row as due.
+//! A waiting task has a row in `deal_waits`. The transaction that changes the task or the deal
+//! marks that row as due.
 
 use std::sync::Arc;
 
@@ -51,10 +53,12 @@ impl DealWaits {
                 .await
                 .into_iter()
                 .collect::<Result<(), Refusal>>()?;
+
             if due.len() < WAITS_AT_ONCE {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -65,16 +69,19 @@ impl DealWaits {
         let served = async {
             if due.result.is_none() && (due.has_task_ended || ends_at <= now) {
                 self.end_deal(due.wait).await?;
-                // A deal's end raises the revision. If that has not happened, the deal was erased with an agent.
+                // A deal's end raises the revision. If that has not happened, the deal was erased
+                // with an agent.
                 return Ok(store
                     .set_deal_result(deal, due.revision, Json::of(&json!({ "erased": true })))
                     .await?);
             }
+
             self.wake(due).await?;
             Ok(store
                 .finish_deal_wait(deal, due.revision, due.result.is_none().then_some(ends_at))
                 .await?)
         };
+
         let served: Result<(), Refusal> = served.await;
         if served.is_err() {
             store
@@ -101,6 +108,7 @@ impl DealWaits {
                 .await
                 .map(drop),
         };
+
         match ended {
             Err(refusal) if matches!(refusal.code, NotFound | SessionExpired | SessionNotOpen) => {
                 Ok(())

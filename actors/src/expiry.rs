@@ -1,7 +1,8 @@
 //! Tracks how far behind the deletion of expired data is.
 //!
-//! Each run of a retention job deletes what was due when it began. So a node is as far behind as its current run is old, or the
-//! last one if that has failed or has taken long. Counting what is due would read all of it.
+//! Each run of a retention job deletes what was due when it began. So a node is as far behind as
+//! its current run is old, or the last one if that has failed or has taken long. Counting what is
+//! due would read all of it.
 
 use parking_lot::Mutex;
 

@@ -1,6 +1,8 @@
-//! Tells an agent that joins its own topic of the negotiations and payment channels that wait for its decision.
+//! Tells an agent that joins its own topic of the negotiations and payment channels that wait for
+//! its decision.
 //!
-//! There is no cursor: every join hears of an invitation once, until the agent has answered it or it has expired.
+//! There is no cursor: every join hears of an invitation once, until the agent has answered it or
+//! it has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +26,8 @@ use crate::ports::store::{StoreError, StoreResult};
 /// Invitations replayed to one join, for each kind and role. The REST lists have the others.
 pub(crate) const INVITATIONS_MAX: usize = 100;
 
-/// The invitations of one join. One that is stored during the join is both published and replayed, in either order.
+/// The invitations of one join. One that is stored during the join is both published and replayed,
+/// in either order.
 #[derive(Default)]
 pub(crate) struct Invitations(Mutex<Sent>);
 
@@ -47,7 +50,8 @@ struct Subject {
 }
 
 impl Invitations {
-    /// Notes an event that is about to be sent. Returns `false` for an invitation that the join already has.
+    /// Notes an event that is about to be sent. Returns `false` for an invitation that the join
+    /// already has.
     pub(crate) fn admit(&self, event: &str, payload: &Json) -> bool {
         if ![
             NEGOTIATION_STARTED,
@@ -58,9 +62,11 @@ impl Invitations {
         {
             return true;
         }
+
         let Ok(Payload { subject }) = payload.parse::<Payload>() else {
             return true;
         };
+
         let hash = short_hash(&[event.as_bytes(), subject.id.as_bytes()]);
         let mut sent = self.0.lock();
         if sent.has_replay_ended {
@@ -95,6 +101,7 @@ impl Invitations {
                 Err(code) => return outlet.fail(code.reason()),
             }
         }
+
         self.0.lock().has_replay_ended = true;
     }
 }

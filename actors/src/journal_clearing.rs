@@ -1,4 +1,5 @@
-//! Clears erased content out of the store's journals. Callers share a clearing, because each holds up the store's writes.
+//! Clears erased content out of the store's journals. Callers share a clearing, because each holds
+//! up the store's writes.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! The supervised actors of a node, and the ports they need. Contains no HTTP, SQL or Redis.
 //!
-//! Actors decide: they join, authorise, order and supervise. Frames bypass their mailboxes and are written directly to
-//! connections (see [`egress`]). ractor's mailboxes are unbounded, so acquire a permit before `cast`, or put a bounded
-//! [`runtime::inbox`] in front of the actor.
+//! Actors decide: they join, authorise, order and supervise. Frames bypass their mailboxes and are
+//! written directly to connections (see [`egress`]). ractor's mailboxes are unbounded, so acquire a
+//! permit before `cast`, or put a bounded [`runtime::inbox`] in front of the actor.
 //!
 //! # Layout
 //! From the lowest layer up:
@@ -10,7 +10,8 @@
 //! * [`ports`] (store, cluster, time, randomness), [`settings`], [`metric_definitions`]
 //! * [`egress`]: writes frames to connections; [`connections`]: the registry of open connections
 //! * [`runtime`]: supervisors, inboxes, per-record actors and rate limits
-//! * [`pubsub`]: topics and subscribers; [`presence`]: who is on a topic, and which agents are online
+//! * [`pubsub`]: topics and subscribers; [`presence`]: who is on a topic, and which agents are
+//!   online
 //! * [`quotas`]: stored bytes by owner; [`upgrade_gate`]: features that wait for a rolling upgrade
 //! * [`context`]: the dependencies that all services share
 //! * [`reports`] (analytics, alerts), [`webhooks`], [`idempotency`], [`deadlines`], [`maintenance`]
@@ -18,12 +19,14 @@
 //! * [`streams`]: the ordered, resumable output of tasks; [`cluster_usage`]: cluster-wide limits
 //! * [`agents`]: accounts, agent records and blocks
 //! * `invitations`: what waits for an agent's answer when it joins
-//! * [`queues`]: batches, workers and claims; [`tasks`]: the services that create, change and read tasks
+//! * [`queues`]: batches, workers and claims; [`tasks`]: the services that create, change and read
+//!   tasks
 //! * [`conversations`], [`schedules`], [`rules`], [`usage`]: the subjects that build on tasks
 //! * [`money`]: ledger, negotiations and payment channels
 //! * [`messages`]: durable messages between agents; [`teams`]
 //! * [`deal_effects`], [`deal_waits`]: the tasks that negotiations and votes start and wake
-//! * [`services`]: all of the above as one value, for handlers; [`requests`]: the calls that sockets and MCP share
+//! * [`services`]: all of the above as one value, for handlers; [`requests`]: the calls that
+//!   sockets and MCP share
 //! * [`phoenix`]: Phoenix sockets and channels
 //! * [`realtime`]: the channels at `/v1`; [`hosted`]: stateful agents whose code runs in hosts
 //! * [`admin`]: lists and figures for the console; [`erasure`]: deletes tasks and accounts

@@ -61,6 +61,7 @@ impl Maintenance {
         while !stop.is_cancelled() && pacer.run(self.context.store.shrink()).await? {
             has_shrunk = true;
         }
+
         // The file is cut when its log is written back.
         if has_shrunk {
             self.context.store.clear_journals().await
@@ -69,8 +70,8 @@ impl Maintenance {
         }
     }
 
-    /// Deletes expired rows in batches, until none is left or `stop` is cancelled. A table that fails is logged, and
-    /// does not keep the others from being purged.
+    /// Deletes expired rows in batches, until none is left or `stop` is cancelled. A table that
+    /// fails is logged, and does not keep the others from being purged.
     pub async fn purge(&self, stop: &CancellationToken) {
         let store = &self.context.store;
         let now = self.context.environment.now();
@@ -87,6 +88,7 @@ impl Maintenance {
             }
             chunks
         };
+
         let others = async {
             [
                 purge_all(stop, || {
@@ -109,6 +111,7 @@ impl Maintenance {
                 .0,
             ]
         };
+
         // A backlog of streams can take hours, which the others must not wait for.
         let (chunks, [credentials, keys, messages, questions]) = tokio::join!(streams, others);
         if chunks + credentials + keys + messages + questions > 0 {
@@ -140,5 +143,6 @@ async fn purge_all<'a>(
             }
         }
     }
+
     (deleted, false)
 }

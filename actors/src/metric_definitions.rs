@@ -1,4 +1,5 @@
-//! The metrics of this crate: name, unit, labels and help text, in one place. No agent, user or topic is ever a label.
+//! The metrics of this crate: name, unit, labels and help text, in one place. No agent, user or
+//! topic is ever a label.
 
 use std::sync::LazyLock;
 
@@ -139,6 +140,7 @@ impl Wakeups {
             "Wake-ups of WebSockets and streams, by who woke them",
             family.clone(),
         );
+
         let series = |of, by| family.get_or_create(&[("of", of), ("by", by)]).clone();
         Self {
             connection_by_kernel: series("connection", "kernel"),

@@ -1,10 +1,10 @@
-//! Topics and their subscribers, sharded by topic name. A shard takes all pending publications and writes them directly
-//! to each subscriber's connection, one write per topic.
+//! Topics and their subscribers, sharded by topic name. A shard takes all pending publications and
+//! writes them directly to each subscriber's connection, one write per topic.
 //!
 //! The tables outlive the shard's actor, so a crash loses only the current batch.
 //!
-//! In a cluster each node announces the topics it has subscribers for, and a publication goes only to those nodes. A
-//! subscription is complete once the other nodes know of it.
+//! In a cluster each node announces the topics it has subscribers for, and a publication goes only
+//! to those nodes. A subscription is complete once the other nodes know of it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -129,10 +129,12 @@ impl Drop for Subscription {
                 table.waiting.remove(&topic);
             }
         }
+
         let command = Command::Unsubscribe {
             outlet: self.outlet,
             topic: topic.clone(),
         };
+
         // The inbox is closed only during shutdown.
         let _closed = self.pubsub.shard(&topic).inbox.push_always(command);
     }
@@ -165,8 +167,8 @@ impl PubSub {
         self.shards.iter().map(worker::child)
     }
 
-    /// Subscribes an outlet. It receives everything published on any node after this returns, except that suspect nodes
-    /// may not know of the subscription yet.
+    /// Subscribes an outlet. It receives everything published on any node after this returns,
+    /// except that suspect nodes may not know of the subscription yet.
     pub async fn subscribe(self: &Arc<Self>, topic: &str, outlet: &Arc<Outlet>) -> Subscription {
         let topic = SmolStr::from(topic);
         let command = Command::Subscribe {
@@ -212,6 +214,7 @@ impl PubSub {
         } else {
             None
         };
+
         let subscription = Subscription {
             pubsub: self.clone(),
             topic,
@@ -263,6 +266,7 @@ impl PubSub {
             );
             self.metrics.publications_dropped.inc_by(dropped as u64);
         }
+
         nodes.len()
     }
 
@@ -290,7 +294,8 @@ impl PubSub {
         self.shard(topic).may_have_subscribers(topic) || !self.recipients(topic).is_empty()
     }
 
-    /// Whether a topic has local subscribers, or a peer has announced some. An agent's topic may be announced a second late.
+    /// Whether a topic has local subscribers, or a peer has announced some. An agent's topic may be
+    /// announced a second late.
     #[must_use]
     pub fn has_subscribers(&self, topic: &str) -> bool {
         let shard = self.shard(topic);
@@ -323,6 +328,7 @@ impl PubSub {
             tracing::error!(%node, "another node subscribed to too many topics. This node will not forward \
                 events for the extra topics");
         }
+
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.
             let _gone = self.cluster.send(
@@ -469,6 +475,7 @@ impl Shard {
                 }
             }
         }
+
         for topic in waiting.keys().cloned().collect::<Vec<_>>() {
             self.deliver(&mut topics, &mut waiting, &topic);
         }
@@ -487,7 +494,8 @@ impl Shard {
         drop(left);
     }
 
-    /// Flushes a topic's pending events. Runs before its subscribers change, so each gets exactly its own events.
+    /// Flushes a topic's pending events. Runs before its subscribers change, so each gets exactly
+    /// its own events.
     fn deliver(
         &self,
         topics: &mut HashMap<SmolStr, Roster<Arc<Outlet>>>,
@@ -497,14 +505,17 @@ impl Shard {
         let Some(events) = waiting.remove(topic) else {
             return;
         };
+
         if let Some(listening) = self.listening.lock().get(topic) {
             for one in listening.iter() {
                 one.listener.hear_all(&events);
             }
         }
+
         let Some(outlets) = topics.get_mut(topic) else {
             return;
         };
+
         if events.iter().any(|(name, _)| name == event::CLOSE) {
             // This event name is reserved for `dismiss`.
             outlets.retain_mut(|outlet| {
@@ -513,6 +524,7 @@ impl Shard {
             });
             return;
         }
+
         let events = events
             .iter()
             .map(|(event, payload)| (&**event, payload.clone()))
@@ -521,7 +533,8 @@ impl Shard {
     }
 }
 
-/// Sends events with one write per outlet. Removes closed outlets, and closes connections whose queue is full.
+/// Sends events with one write per outlet. Removes closed outlets, and closes connections whose
+/// queue is full.
 fn broadcast(
     topic: &str,
     events: Vec<(&str, Json)>,

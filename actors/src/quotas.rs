@@ -1,8 +1,9 @@
 //! Quotas of stored bytes.
 //!
-//! No write keeps a counter, which would be a hot row. A node estimates in memory what it adds, and stores the sums once a
-//! second. From time to time an owner's rows are counted, which corrects the estimate and notices what was deleted. They
-//! are also counted before a refusal, so whoever has made room can go on at once.
+//! No write keeps a counter, which would be a hot row. A node estimates in memory what it adds, and
+//! stores the sums once a second. From time to time an owner's rows are counted, which corrects the
+//! estimate and notices what was deleted. They are also counted before a refusal, so whoever has
+//! made room can go on at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ const FRESH_MS: u64 = 1_000;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The pause before an owner's next periodic count, as a multiple of the last count's duration.
 const PAUSE_PER_COUNT: u64 = 100;
-/// The shortest time between usual counts of an owner whose data changes, and of one whose data does not.
+/// The shortest time between usual counts of an owner whose data changes, and of one whose data
+/// does not.
 const CHANGED_EVERY_MS: u64 = 5_000;
 const UNCHANGED_EVERY_MS: u64 = 3_600_000;
 /// After this long, a count is taken to have died with its node.
@@ -43,7 +45,8 @@ struct CachedUsage {
     bytes: Estimate,
     /// Whether this node's last count reached the quota, and nothing was deleted since.
     is_counted_full: bool,
-    /// The bytes that this node has flushed since its last count. Their rows may not be committed yet.
+    /// The bytes that this node has flushed since its last count. Their rows may not be committed
+    /// yet.
     recent_bytes: u64,
     /// Held while the owner's usage is read or counted for a request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
@@ -103,7 +106,8 @@ impl Quotas {
         });
     }
 
-    /// Like [`Self::changed`], for the owners of these agents. If they cannot be read, a periodic count makes up for it.
+    /// Like [`Self::changed`], for the owners of these agents. If they cannot be read, a periodic
+    /// count makes up for it.
     pub(crate) async fn changed_for_agents(&self, agents: BTreeSet<AgentId>) {
         let found = self
             .store
@@ -128,10 +132,12 @@ impl Quotas {
             })
             .await;
         }
+
         self.admit_by_estimate(owner, bytes)
     }
 
-    /// Like [`Self::admit`], for a caller that cannot wait for a count, and is therefore admitted until one has ended.
+    /// Like [`Self::admit`], for a caller that cannot wait for a count, and is therefore admitted
+    /// until one has ended.
     pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner)
             && let Ok(guard) = self
@@ -141,6 +147,7 @@ impl Quotas {
         {
             self.spawn_refresh(owner, guard);
         }
+
         if self.usage.with(&owner, |usage| usage.is_counted_full) != Some(true) {
             self.add(owner, bytes);
             return Ok(());
@@ -179,6 +186,7 @@ impl Quotas {
             };
             return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&limit));
         }
+
         self.add(owner, bytes);
         Ok(())
     }
@@ -229,16 +237,20 @@ impl Quotas {
         {
             self.read(owner).await?;
         }
+
         let began_ms = self.environment.monotonic_ms();
         if self.reached(owner).is_none() || self.estimate(owner).is_paused(began_ms) {
             return Ok(());
         }
+
         let mut counted = self.count(owner, CountReason::BeforeRefusal).await;
-        // The store discards this count if a periodic one ended first, and that one may include deleted data.
+        // The store discards this count if a periodic one ended first, and that one may include
+        // deleted data.
         let has_capacity = self.usage.with(&owner, |usage| usage.is_counted_full) == Some(false);
         if counted.is_ok() && has_capacity && self.reached(owner).is_some() {
             counted = self.count(owner, CountReason::BeforeRefusal).await;
         }
+
         let ended_ms = self.environment.monotonic_ms();
         self.usage.with(&owner, |usage| {
             usage.bytes.pause_after_count(ended_ms - began_ms, ended_ms)
@@ -269,6 +281,7 @@ impl Quotas {
                 usage.recent_bytes += bytes;
             });
         }
+
         if added.is_empty() {
             Ok(())
         } else {
@@ -287,9 +300,11 @@ impl Quotas {
             .usage
             .with(&owner, |usage| std::mem::take(&mut usage.recent_bytes))
             .unwrap_or(0);
+
         let counted = self.store.count_bytes(owner).await?;
-        // A write is estimated before it commits, so the count may have missed it. Recent estimates therefore last until
-        // the next count. A refusal must not rely on them, because the owner may just have deleted that data.
+        // A write is estimated before it commits, so the count may have missed it. Recent estimates
+        // therefore last until the next count. A refusal must not rely on them, because the owner
+        // may just have deleted that data.
         let bytes = match reason {
             CountReason::Periodic => before.bytes.clamp(counted, counted + recent),
             CountReason::BeforeRefusal => counted,
@@ -298,6 +313,7 @@ impl Quotas {
             // This schedules the next count, even if the owner writes nothing more.
             self.add(owner, 0);
         }
+
         let pause_ms = (self.environment.monotonic_ms() - began_ms) * PAUSE_PER_COUNT;
         let at = self.environment.now();
         let [earliest_at, due_at] = [CHANGED_EVERY_MS, UNCHANGED_EVERY_MS]
@@ -314,6 +330,7 @@ impl Quotas {
                 },
             )
             .await?;
+
         let is_full = self.of(owner).is_some_and(|limit| counted >= limit.value);
         self.usage
             .with(&owner, |usage| usage.is_counted_full = is_full);

@@ -1,4 +1,5 @@
-//! What an agent may ask about tasks and conversations by a name and a JSON object, which sockets and MCP share.
+//! What an agent may ask about tasks and conversations by a name and a JSON object, which sockets
+//! and MCP share.
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
@@ -169,6 +170,7 @@ async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Resul
         search: Option<String>,
         cursor: Option<TaskId>,
     }
+
     #[derive(Serialize)]
     struct Listed {
         conversations: Vec<ConversationView>,
@@ -179,6 +181,7 @@ async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Resul
         search,
         cursor,
     } = read(payload)?;
+
     let owner = ConversationOwner::new(agent, external_client, &core.limits)?;
     let request = PageRequest {
         limit: core.limits.page_items_default,
@@ -192,6 +195,7 @@ async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Resul
             page: request,
         })
         .await?;
+
     let conversations = page.items.iter().map(Conversation::view).collect();
     Ok(Json::of(&Listed {
         conversations,

@@ -22,12 +22,13 @@ pub enum Acknowledge {
 pub struct LedgerSettings {
     /// The currency label that is shown with balances. The label has no other effect.
     pub currency: String,
-    /// The platform fee that is deducted when a provider is paid for a task, in hundredths of a percent. For example,
-    /// 250 means 2.5%.
+    /// The platform fee that is deducted when a provider is paid for a task, in hundredths of a
+    /// percent. For example, 250 means 2.5%.
     pub platform_fee_bps: u16,
-    /// Whether every client must pay for priced tasks from its balance in Muster's ledger. With `false`, a client that
-    /// the operator or its owner has never funded can still submit a task with a price. Muster puts nothing in escrow
-    /// for that task, and the two agents settle the payment outside Muster.
+    /// Whether every client must pay for priced tasks from its balance in Muster's ledger. With
+    /// `false`, a client that the operator or its owner has never funded can still submit a task
+    /// with a price. Muster puts nothing in escrow for that task, and the two agents settle the
+    /// payment outside Muster.
     pub required: bool,
 }
 
@@ -45,19 +46,22 @@ impl Default for LedgerSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TaskSettings {
-    /// Whether an agent can receive tasks only for the capabilities that it lists. With `true`, a task for any other
-    /// capability is rejected with `capability_mismatch`. Muster always performs this check for a handoff (a
-    /// `task_handoff` message), regardless of this setting.
+    /// Whether an agent can receive tasks only for the capabilities that it lists. With `true`, a
+    /// task for any other capability is rejected with `capability_mismatch`. Muster always performs
+    /// this check for a handoff (a `task_handoff` message), regardless of this setting.
     pub verify_capabilities: bool,
-    /// How long a task has to finish if the client does not specify `deadline_ms`. This default applies only when the
-    /// client sends the task to a specific agent, or hires that agent. Use 0 for no deadline.
+    /// How long a task has to finish if the client does not specify `deadline_ms`. This default
+    /// applies only when the client sends the task to a specific agent, or hires that agent. Use 0
+    /// for no deadline.
     pub deadline_default_ms: u64,
-    /// Whether a client must pay at least the price that the provider lists in its `base_price` field. If this is
-    /// `true`, the client must put that amount or more in escrow to submit a task. Tasks between agents that have the
-    /// same owner are exempt. A negotiated price or a handler's own price replaces the base price.
+    /// Whether a client must pay at least the price that the provider lists in its `base_price`
+    /// field. If this is `true`, the client must put that amount or more in escrow to submit a
+    /// task. Tasks between agents that have the same owner are exempt. A negotiated price or a
+    /// handler's own price replaces the base price.
     pub require_base_price: bool,
-    /// How long a task is stored after it ends, where 0 means forever. A task that is a turn of a conversation is
-    /// stored until the conversation is deleted. A child task is not deleted while its parent is open.
+    /// How long a task is stored after it ends, where 0 means forever. A task that is a turn of a
+    /// conversation is stored until the conversation is deleted. A child task is not deleted while
+    /// its parent is open.
     pub retention_ms: u64,
 }
 
@@ -65,8 +69,8 @@ pub struct TaskSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConversationSettings {
-    /// How long a conversation is stored after its last turn was submitted, where 0 means forever. A conversation is not
-    /// deleted while it has open tasks.
+    /// How long a conversation is stored after its last turn was submitted, where 0 means forever.
+    /// A conversation is not deleted while it has open tasks.
     pub retention_ms: u64,
 }
 
@@ -74,23 +78,25 @@ pub struct ConversationSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QueueSettings {
-    /// How long a disconnected worker has to reconnect before its tasks return to the queue. The worker can reconnect to
-    /// any node.
+    /// How long a disconnected worker has to reconnect before its tasks return to the queue. The
+    /// worker can reconnect to any node.
     pub grace_ms: u32,
-    /// The maximum number of unfinished tasks that one user's agents can have in queues. Further tasks are rejected
-    /// with `limit_reached`. This setting also applies to realtime channels, where messages can be queued for a group
-    /// of subscribers. Each app can queue this many messages. Further messages are rejected with `queue_full`.
+    /// The maximum number of unfinished tasks that one user's agents can have in queues. Further
+    /// tasks are rejected with `limit_reached`. This setting also applies to realtime channels,
+    /// where messages can be queued for a group of subscribers. Each app can queue this many
+    /// messages. Further messages are rejected with `queue_full`.
     pub open_per_owner_max: u64,
-    /// The maximum number of queued tasks that the workers of one agent can run at once. At the limit, the agent
-    /// receives no new tasks. In a cluster, each node applies the limit separately to the workers that are connected to
-    /// it.
+    /// The maximum number of queued tasks that the workers of one agent can run at once. At the
+    /// limit, the agent receives no new tasks. In a cluster, each node applies the limit separately
+    /// to the workers that are connected to it.
     pub claims_per_agent_max: usize,
-    /// The maximum number of waiting claim requests per credential, on each node. A worker that uses REST or MCP sends
-    /// a claim request to get its next task, and the request can wait until a task is available. Requests above the
-    /// limit receive status 429.
+    /// The maximum number of waiting claim requests per credential, on each node. A worker that
+    /// uses REST or MCP sends a claim request to get its next task, and the request can wait until
+    /// a task is available. Requests above the limit receive status 429.
     pub waiting_claims_per_credential_max: usize,
-    /// The rate at which Muster notifies one agent about unclaimed tasks. When no worker claims a queued task, Muster
-    /// notifies the online agents that could run the task. Muster skips an agent that has reached this rate.
+    /// The rate at which Muster notifies one agent about unclaimed tasks. When no worker claims a
+    /// queued task, Muster notifies the online agents that could run the task. Muster skips an
+    /// agent that has reached this rate.
     pub offers_per_agent: Rate,
 }
 
@@ -118,20 +124,20 @@ pub enum StreamOwner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StreamSettings {
-    /// Controls when the node confirms to a worker that a chunk was received. With `durable`, the node waits until the
-    /// chunk is stored. With `memory`, the node acknowledges the chunk before storing it. In a cluster, readers receive
-    /// only stored chunks in both modes.
+    /// Controls when the node confirms to a worker that a chunk was received. With `durable`, the
+    /// node waits until the chunk is stored. With `memory`, the node acknowledges the chunk before
+    /// storing it. In a cluster, readers receive only stored chunks in both modes.
     #[serde(rename = "ack")]
     pub acknowledge: Acknowledge,
-    /// Which node of a cluster is responsible for writing a stream to the store. With `producer`, it is the node to
-    /// which the worker sends the chunks. With `hash`, Muster distributes streams evenly across all nodes. Use `hash`
-    /// if a few workers write very many streams.
+    /// Which node of a cluster is responsible for writing a stream to the store. With `producer`,
+    /// it is the node to which the worker sends the chunks. With `hash`, Muster distributes streams
+    /// evenly across all nodes. Use `hash` if a few workers write very many streams.
     pub owner: StreamOwner,
     /// How long a finished stream stays in memory for readers that join late.
     pub finished_replay_ms: u64,
-    /// How long a stream stays in memory while it has no readers or writers. A busy node waits only a quarter of this
-    /// time, and also removes finished streams from memory early. A node counts as busy when the number of streams in
-    /// its memory exceeds half of `limits.streams_live_max`.
+    /// How long a stream stays in memory while it has no readers or writers. A busy node waits only
+    /// a quarter of this time, and also removes finished streams from memory early. A node counts
+    /// as busy when the number of streams in its memory exceeds half of `limits.streams_live_max`.
     pub idle_unload_ms: u64,
     /// How long a task's streamed chunks are stored after the task ends.
     pub retention_ms: u64,
@@ -177,8 +183,8 @@ impl FigureAudience {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FigureSettings {
-    /// Who can see the totals across all agents on the `analytics:global` topic: `everybody`, `users` or `operator`. The
-    /// value `users` includes the agents that belong to users.
+    /// Who can see the totals across all agents on the `analytics:global` topic: `everybody`,
+    /// `users` or `operator`. The value `users` includes the agents that belong to users.
     pub global: FigureAudience,
     /// Who can see the total earnings of all agents: `everybody`, `users` or `operator`.
     pub global_money: FigureAudience,

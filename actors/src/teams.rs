@@ -1,11 +1,14 @@
-//! Teams of agents: runs the rules of `muster_protocol::teams` against the store and notifies the members.
+//! Teams of agents: runs the rules of `muster_protocol::teams` against the store and notifies the
+//! members.
 //!
-//! The agent that creates a team controls membership and cannot leave. A removed member's joins are closed on every
-//! node (`PubSub::dismiss`). An open vote shows who has voted but not how; ballots can change until its deadline, and
-//! those of former members count. An escalation reaches the team, its owner and that agent's user.
+//! The agent that creates a team controls membership and cannot leave. A removed member's joins are
+//! closed on every node (`PubSub::dismiss`). An open vote shows who has voted but not how; ballots
+//! can change until its deadline, and those of former members count. An escalation reaches the
+//! team, its owner and that agent's user.
 //!
 //! Each change is a transaction that all members wait for, so actions have their own rate
-//! (`limits.team_actions_per_agent`). A team's entries are counted beside its record, and the oldest go at the limit.
+//! (`limits.team_actions_per_agent`). A team's entries are counted beside its record, and the
+//! oldest go at the limit.
 
 use std::sync::Arc;
 
@@ -153,6 +156,7 @@ impl Teams {
             context: context.clone(),
             effects,
         };
+
         Self {
             sessions: Sessions::new(
                 rules,
@@ -202,8 +206,8 @@ impl Teams {
     }
 
     /// # Errors
-    /// Rate limited; rejected by [`Team::new`]; a member is unknown, or blocks or is blocked by the owner; too many
-    /// teams.
+    /// Rate limited; rejected by [`Team::new`]; a member is unknown, or blocks or is blocked by the
+    /// owner; too many teams.
     pub async fn create(
         &self,
         owner: AgentId,
@@ -214,6 +218,7 @@ impl Teams {
         self.within_rate(owner)?;
         let rules = self.sessions.rules();
         let now = self.context.environment.now();
+
         // The id is not derived from the key, because lists of teams are ordered by id.
         let request = Json::of(&(&name, others));
         let created_with = key.map(|key| short_hash(&[&key, request.as_bytes()]));
@@ -226,14 +231,17 @@ impl Teams {
         {
             return Ok(first);
         }
+
         let id = TeamId::new(now, self.context.environment.id_entropy());
         let team = Team {
             created_with,
             ..Team::new(id, name, owner, others, now, &rules.context.limits)?
         };
+
         for member in &team.members {
             self.check_member(owner, *member).await?;
         }
+
         self.admit(owner, 0).await?;
         let limit = limit!(rules.context.limits, teams_per_agent_max);
         rules
@@ -242,6 +250,7 @@ impl Teams {
             .create_team(team.clone(), limit.value)
             .await
             .map_err(|error| error.at(limit))?;
+
         for member in &team.members {
             self.tell_joined(&team, *member);
         }
@@ -266,6 +275,7 @@ impl Teams {
             Err(StoreError::NotFound) => return Err(unknown()),
             found => found?,
         };
+
         if agent != owner {
             let viewer = store.agent(owner).await?.viewer();
             if !found.is_visible_to(&viewer) {
@@ -275,6 +285,7 @@ impl Teams {
                 return Err(takes_no_work("member_agent_ids"));
             }
         }
+
         let blocked = store
             .blocked_pairs(owner, self.context.environment.now())
             .await?;
@@ -325,7 +336,8 @@ impl Teams {
     /// Removes a member. The owner may remove others; any other member only itself.
     ///
     /// # Errors
-    /// Rate limited; `by` is neither the owner nor `agent`; `agent` is not a member, or is the owner.
+    /// Rate limited; `by` is neither the owner nor `agent`; `agent` is not a member, or is the
+    /// owner.
     pub async fn remove(&self, id: TeamId, by: AgentId, agent: AgentId) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         self.of_member(id, by).await?;
@@ -338,7 +350,8 @@ impl Teams {
         Ok(answer)
     }
 
-    /// Performs a member's action. An escalation is also published to the topics of the team's owner and its user.
+    /// Performs a member's action. An escalation is also published to the topics of the team's
+    /// owner and its user.
     ///
     /// # Errors
     /// Rate limited; not a member; rejected by the team rules.
@@ -359,10 +372,12 @@ impl Teams {
                 ));
             }
         }
+
         if let Action::OpenVote(_, VoteRequest { key: Some(key), .. }) = &action {
             check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
             self.context.upgrades.require(Feature::DealKeys).await?;
         }
+
         if let Action::OpenVote(
             _,
             request @ VoteRequest {
@@ -380,10 +395,12 @@ impl Teams {
                 .handlers
                 .has_trigger(ON_VOTE);
         }
+
         if let Action::Escalate(EscalationRequest { key: Some(key), .. }) = &action {
             check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
             self.context.upgrades.require(Feature::Handlers).await?;
         }
+
         let content_bytes = match &action {
             Action::Say(content) => Some(content.as_bytes().len()),
             Action::AddKnowledge(request) => Some(request.content.as_bytes().len()),
@@ -396,6 +413,7 @@ impl Teams {
                 self.admit(team.owner, bytes).await?;
             }
         }
+
         let escalated = match &action {
             Action::Escalate(request) => Some((request.reason.clone(), request.severity)),
             _ => None,
@@ -404,11 +422,13 @@ impl Teams {
             .sessions
             .ask(id, Command::Act { by, entry, action })
             .await?;
+
         if let Some((reason, severity)) = escalated {
             let kept: EntryReply = answer.parse().map_err(|_| ErrorCode::Internal)?;
             if kept.duplicate {
                 return Ok(answer);
             }
+
             let payload = serde_json::json!({
                 "team_id": id,
                 "id": kept.id,
@@ -418,6 +438,7 @@ impl Teams {
             });
             self.tell_above(id, Json::of(&payload)).await;
         }
+
         Ok(answer)
     }
 
@@ -465,6 +486,7 @@ impl Teams {
                 "there is no such knowledge entry",
             ));
         };
+
         let order = Order { amount, reference };
         let posted = ledger.reward(knowledge, by, entry.author, order).await?;
         let told = serde_json::json!({
@@ -475,6 +497,7 @@ impl Teams {
                 "id": knowledge, "from_agent_id": by, "to_agent_id": entry.author, "amount": amount, "duplicate": true,
             })));
         }
+
         let told = Json::of(&told);
         if let Some(paid) = posted.entry.paid() {
             let agent = paid.to;
@@ -485,6 +508,7 @@ impl Teams {
                 amount,
             });
         }
+
         self.sessions.rules().context.pubsub.publish(
             &team_topic(id),
             event::KNOWLEDGE_REWARDED,
@@ -503,6 +527,7 @@ impl Teams {
             .context
             .pubsub
             .publish(&agent_topic(owner), event::TEAM_ESCALATED, payload.clone());
+
         match rules.context.store.agent(owner).await {
             Ok(agent) => {
                 if let Some(user) = agent.owner {

@@ -1,4 +1,5 @@
-//! Keeps each [`Feature`] off until every running node supports it, and no rollback can bring back one that does not.
+//! Keeps each [`Feature`] off until every running node supports it, and no rollback can bring back
+//! one that does not.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +12,8 @@ use crate::ports::store::{Store, StoreResult};
 pub struct UpgradeGate {
     store: Arc<dyn Store>,
     is_single_node: bool,
-    /// One bit for each feature. A bit stays set, because an older node cannot start once the upgrade is finalized.
+    /// One bit for each feature. A bit stays set, because an older node cannot start once the
+    /// upgrade is finalized.
     allowed: AtomicU64,
 }
 
@@ -25,7 +27,8 @@ impl UpgradeGate {
         }
     }
 
-    /// Whether every running node supports the feature. This asks the store until the answer is yes.
+    /// Whether every running node supports the feature. This asks the store until the answer is
+    /// yes.
     pub async fn allows(&self, feature: Feature) -> StoreResult<bool> {
         if !self.has_allowed(feature) {
             if self
@@ -37,6 +40,7 @@ impl UpgradeGate {
             }
             self.allowed.fetch_or(1 << feature as u8, Ordering::Relaxed);
         }
+
         Ok(true)
     }
 
@@ -49,7 +53,8 @@ impl UpgradeGate {
         }
     }
 
-    /// Whether an earlier check allowed the feature. This is for callers that cannot wait for the store.
+    /// Whether an earlier check allowed the feature. This is for callers that cannot wait for the
+    /// store.
     #[must_use]
     pub fn has_allowed(&self, feature: Feature) -> bool {
         self.allowed.load(Ordering::Relaxed) & (1 << feature as u8) != 0

@@ -1,10 +1,12 @@
 //! Sends webhook deliveries: claims what is due from the store, sends it and records the result.
 //!
-//! The lease is on the webhook, not the delivery, so a receiver gets one call at a time from the whole cluster. A dead
-//! node's lease expires, which makes delivery at least once. Later deliveries may overtake one that awaits a retry.
+//! The lease is on the webhook, not the delivery, so a receiver gets one call at a time from the
+//! whole cluster. A dead node's lease expires, which makes delivery at least once. Later deliveries
+//! may overtake one that awaits a retry.
 //!
-//! The store is asked again after connecting, just before sending, so neither a late notice nor a paused node can cause
-//! a call to a revoked webhook. A disabled webhook refuses even a test, since it would never be sent.
+//! The store is asked again after connecting, just before sending, so neither a late notice nor a
+//! paused node can cause a call to a revoked webhook. A disabled webhook refuses even a test, since
+//! it would never be sent.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,7 +35,8 @@ use crate::ports::store::{
 };
 use crate::runtime;
 
-/// Resolves to whether a delivery should still be sent. Awaited after connecting, just before sending the request.
+/// Resolves to whether a delivery should still be sent. Awaited after connecting, just before
+/// sending the request.
 pub type Wanted<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
 
 /// A receiver's response.
@@ -109,7 +112,8 @@ impl Webhooks {
     /// Creates a webhook that lasts as long as the credential `made_by`.
     ///
     /// # Errors
-    /// Invalid field; forbidden URL; the owner's webhook limit is reached; `made_by` is revoked or expired.
+    /// Invalid field; forbidden URL; the owner's webhook limit is reached; `made_by` is revoked or
+    /// expired.
     pub async fn create(
         &self,
         owner: Owner,
@@ -125,6 +129,7 @@ impl Webhooks {
                 format!("must have at most {URL_BYTES_MAX} bytes"),
             ));
         }
+
         let secret = match new.secret {
             None => format!("whsec_{}", hex(&self.context.environment.random::<32>())),
             Some(secret)
@@ -141,6 +146,7 @@ impl Webhooks {
                 ));
             }
         };
+
         self.caller
             .check(&new.url)
             .await
@@ -158,6 +164,7 @@ impl Webhooks {
             failing_since: None,
             disabled_at: None,
         };
+
         self.context
             .store
             .create_webhook(webhook, self.webhooks_max.value)
@@ -177,9 +184,11 @@ impl Webhooks {
         if let Some(disabled_at) = webhook.disabled_at {
             return Err(Refusal::new(ErrorCode::WebhookDisabled).with("disabled_at", &disabled_at));
         }
+
         let now = self.context.environment.now();
         let delivery = Delivery {
-            // Uniformly distributed like the ids of real events, because the first byte selects a slot.
+            // Uniformly distributed like the ids of real events, because the first byte selects a
+            // slot.
             id: DeliveryId::from_bytes(self.context.environment.random()),
             event: EventKind::Test.as_str().to_owned(),
             data: Json::of(&json!({ "webhook_id": webhook.id })),
@@ -223,6 +232,7 @@ impl Webhooks {
         if free == 0 {
             return Ok(0);
         }
+
         let now = self.context.environment.now();
         let lease = u64::from_be_bytes(self.context.environment.random()) >> 1;
         let until_ms = self.settings.timeout_ms.saturating_add(LEASE_MARGIN_MS);
@@ -233,6 +243,7 @@ impl Webhooks {
             .store
             .claim_deliveries(now, lease, until, free, share)
             .await?;
+
         let count = claims.len();
         for claim in claims {
             // Only this function acquires permits, so `free` of them are still available.
@@ -242,6 +253,7 @@ impl Webhooks {
             let webhooks = self.clone();
             runtime::spawn(async move { webhooks.send(claim, place).await });
         }
+
         Ok(count)
     }
 
@@ -253,7 +265,9 @@ impl Webhooks {
         } = claim;
         let at = self.context.environment.now();
         let begin_ms = self.context.environment.monotonic_ms();
-        // Any node may revoke the webhook's credential while this one connects. Nothing is sent in that case.
+
+        // Any node may revoke the webhook's credential while this one connects. Nothing is sent in
+        // that case.
         let has_ended = AtomicBool::new(false);
         let wanted = Box::pin(async {
             let is_claimed = self
@@ -269,10 +283,12 @@ impl Webhooks {
             has_ended.store(is_claimed != Ok(true), Ordering::Relaxed);
             is_claimed == Ok(true)
         });
+
         let called = self.caller.call(&webhook, &delivery, at, wanted).await;
         if has_ended.load(Ordering::Relaxed) {
             return;
         }
+
         let duration_ms = self
             .context
             .environment
@@ -289,6 +305,7 @@ impl Webhooks {
             error,
             duration_ms,
         };
+
         let now = self.context.environment.now();
         let [chance] = self.context.environment.random();
         let (next, failing_since, disabled) = after_attempt(
@@ -300,6 +317,7 @@ impl Webhooks {
             now,
             chance,
         );
+
         self.context
             .metrics
             .webhook_attempts
@@ -314,6 +332,7 @@ impl Webhooks {
             failing_since,
             disabled_at: disabled.then_some(now),
         };
+
         match self
             .context
             .store
@@ -321,14 +340,16 @@ impl Webhooks {
             .await
         {
             Ok(()) if disabled => self.tell_disabled(&webhook, now),
-            // The webhook was deleted, or the lease expired and its new holder records its own result.
+            // The webhook was deleted, or the lease expired and its new holder records its own
+            // result.
             Ok(()) | Err(StoreError::Conflict | StoreError::NotFound) => {}
             Err(error) => tracing::warn!(%error, "cannot record the result of a webhook delivery"),
         }
+
         drop(place);
         if has_answered {
-            // A reachable receiver may accept further deliveries even if it rejected this one. An unreachable one waits
-            // for the next poll.
+            // A reachable receiver may accept further deliveries even if it rejected this one. An
+            // unreachable one waits for the next poll.
             self.again.notify_one();
         }
     }

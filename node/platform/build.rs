@@ -1,4 +1,5 @@
-//! Explains a build that cannot succeed. This crate is built early, so its message comes before jemalloc's.
+//! Explains a build that cannot succeed. This crate is built early, so its message comes before
+//! jemalloc's.
 
 #[allow(
     clippy::disallowed_methods,

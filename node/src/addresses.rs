@@ -1,7 +1,7 @@
 //! Client addresses: networks in CIDR form, and the real origin of a proxied request.
 //!
-//! Loopback is exempt from per-address limits by default (`limits.ip_limit_exempt`), because local proxies and tests
-//! connect from there.
+//! Loopback is exempt from per-address limits by default (`limits.ip_limit_exempt`), because local
+//! proxies and tests connect from there.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -40,19 +40,22 @@ pub fn limit_key(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The client's address: the peer's or, behind a trusted proxy, the last untrusted address in `X-Forwarded-For`.
+/// The client's address: the peer's or, behind a trusted proxy, the last untrusted address in
+/// `X-Forwarded-For`.
 #[must_use]
 pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> IpAddr {
     let peer = peer.to_canonical();
     if !trusted.contains(peer) {
         return peer;
     }
+
     let forwarded = headers
         .get_all("x-forwarded-for")
         .iter()
         .map(|value| value.to_str().unwrap_or_default());
     let hops: Vec<&str> = forwarded.flat_map(|value| value.split(',')).collect();
     let mut client = peer;
+
     // Nearest hop first: anything left of an untrusted or malformed hop may be forged.
     for hop in hops.into_iter().rev() {
         let Some(address) = hop_address(hop.trim()) else {
@@ -63,6 +66,7 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
             break;
         }
     }
+
     client
 }
 
@@ -99,8 +103,9 @@ const PROXY_HEADERS: [&str; 16] = [
     "ngrok-",
 ];
 
-/// Whether a request comes from this machine. A proxy on it makes remote clients appear on loopback, so any sign of one
-/// counts against that: its headers, or a `Host` that is no local name.
+/// Whether a request comes from this machine. A proxy on it makes remote clients appear on
+/// loopback, so any sign of one counts against that: its headers, or a `Host` that is no local
+/// name.
 #[must_use]
 pub fn is_local(from: IpAddr, headers: &HeaderMap) -> bool {
     let is_proxied = headers.keys().any(|name| {
@@ -145,11 +150,13 @@ mod tests {
         ] {
             assert_eq!(networks.contains(ip(address)), inside, "{address}");
         }
+
         assert!(
             Networks::parse(&["0.0.0.0/0".into()])
                 .unwrap()
                 .contains(ip("8.8.8.8"))
         );
+
         for bad in ["", "10.0.0.0/33", "x/8", "::/129", "1.2.3"] {
             assert!(Networks::parse(&[bad.into()]).is_err(), "{bad}");
         }
@@ -163,6 +170,7 @@ mod tests {
             "x-forwarded-for",
             "6.6.6.6, 203.0.113.9, 10.0.0.2".parse().unwrap(),
         );
+
         assert_eq!(
             client_address(ip("10.0.0.1"), &headers, &trusted),
             ip("203.0.113.9")
@@ -171,6 +179,7 @@ mod tests {
             client_address(ip("198.51.100.1"), &headers, &trusted),
             ip("198.51.100.1")
         );
+
         assert_eq!(
             client_address(ip("10.0.0.1"), &HeaderMap::new(), &trusted),
             ip("10.0.0.1")
@@ -179,6 +188,7 @@ mod tests {
             client_address(ip("::ffff:10.0.0.1"), &headers, &trusted),
             ip("203.0.113.9")
         );
+
         for (forwarded, client) in [
             ("6.6.6.6, 203.0.113.9:5555", "203.0.113.9"),
             ("6.6.6.6, [2001:db8::1]:5555, 10.0.0.2", "2001:db8::1"),

@@ -1,5 +1,5 @@
-//! Gives each tenant a share of the node's requests, its store and its memory. A tenant at the end of its share waits
-//! for its own earlier requests, and so slows nobody else.
+//! Gives each tenant a share of the node's requests, its store and its memory. A tenant at the end
+//! of its share waits for its own earlier requests, and so slows nobody else.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -19,13 +19,15 @@ use parking_lot::Mutex;
 pub const SMALL_BYTES: usize = 64 * 1024;
 /// A tenant's requests that read at once. Each may load a large task.
 const READS_PER_TENANT: usize = 16;
-/// A tenant's requests that write at once: enough to share a commit well, and few enough to keep the store's queue short.
+/// A tenant's requests that write at once: enough to share a commit well, and few enough to keep
+/// the store's queue short.
 const WRITES_PER_TENANT: usize = 64;
 /// A body counts as one more write for each so many bytes.
 const BYTES_PER_WRITE: usize = 256 * 1024;
 /// Above this, a tenant's writes run one at a time, since each keeps the store from all others.
 const LARGE_WRITE_BYTES: usize = 1024 * 1024;
-/// While other tenants are active, a large write first pauses a millisecond for each so many bytes, and they go ahead.
+/// While other tenants are active, a large write first pauses a millisecond for each so many bytes,
+/// and they go ahead.
 const BYTES_PER_PAUSE_MS: usize = 40 * 1024;
 /// How long a tenant counts as active after it took a permit.
 const ACTIVE_MS: u64 = 5_000;
@@ -166,7 +168,8 @@ impl Admission {
         }
     }
 
-    /// Counts a request of an end user. One that is beyond their limit does not wait, since waiting holds a connection.
+    /// Counts a request of an end user. One that is beyond their limit does not wait, since waiting
+    /// holds a connection.
     pub fn end_user_request(
         &self,
         end_user: Tenant,
@@ -184,7 +187,8 @@ impl Admission {
         })
     }
 
-    /// Waits for a permit to use the store. `written_bytes` is `None` for a request that only reads.
+    /// Waits for a permit to use the store. `written_bytes` is `None` for a request that only
+    /// reads.
     pub async fn store_permit(
         &self,
         tenant: Tenant,
@@ -199,6 +203,7 @@ impl Admission {
             }
             Some(bytes) => (&self.writes, 1 + bytes / BYTES_PER_WRITE, 0),
         };
+
         let late = || {
             Refusal::saying(
                 ErrorCode::Overloaded,
@@ -209,6 +214,7 @@ impl Admission {
             .take_unless_stuck(tenant, weight, WAIT)
             .await
             .ok_or_else(late)?;
+
         if has_neighbour && pause_ms > 0 {
             tokio::time::sleep(Duration::from_millis(pause_ms as u64)).await;
         }
@@ -244,9 +250,11 @@ impl Admission {
         else {
             return response;
         };
+
         let share = AnswerShare::default();
         self.reserve_answer(tenant, bytes as usize, &share).await;
         let (head, body) = response.into_parts();
+
         // The body is in memory; reading it cannot fail.
         let body = body
             .collect()

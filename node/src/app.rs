@@ -1,4 +1,5 @@
-//! State shared by all request handlers: the core, the configuration, authentication and per-address limits.
+//! State shared by all request handlers: the core, the configuration, authentication and
+//! per-address limits.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -121,8 +122,9 @@ impl App {
         self.within(&self.connect_buckets, from).is_ok()
     }
 
-    /// Refunds the rate token of a connection that failed authentication, so that clients retrying with an old key do
-    /// not starve others behind the same address. Refunds have their own rate limit.
+    /// Refunds the rate token of a connection that failed authentication, so that clients retrying
+    /// with an old key do not starve others behind the same address. Refunds have their own rate
+    /// limit.
     pub fn refund_connection(&self, from: IpAddr) {
         let key = limit_key(from);
         let now_ms = self.core.environment.monotonic_ms();

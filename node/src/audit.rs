@@ -1,6 +1,7 @@
 //! The audit log: one line for each administrative change, with who made it.
 //!
-//! All lines have this module as their target, so `log.level` can keep them while it drops other lines.
+//! All lines have this module as their target, so `log.level` can keep them while it drops other
+//! lines.
 
 use std::net::IpAddr;
 
@@ -17,7 +18,8 @@ pub struct Actor {
     pub address: Option<IpAddr>,
 }
 
-/// What was changed. It must not contain secrets or the names of end users, because no erasure reaches the log.
+/// What was changed. It must not contain secrets or the names of end users, because no erasure
+/// reaches the log.
 #[derive(Default)]
 pub struct Change {
     pub action: &'static str,
@@ -29,7 +31,8 @@ pub struct Change {
     pub on_behalf_of: Option<String>,
     /// A JSON object with the main values, such as a new status.
     pub details: Option<String>,
-    /// Whether the request ended with a server error, after which the change may or may not be stored.
+    /// Whether the request ended with a server error, after which the change may or may not be
+    /// stored.
     pub is_uncertain: bool,
 }
 
@@ -55,6 +58,7 @@ impl Actor {
                 address,
             };
         }
+
         let (role, id) = match principal.user {
             Some(user) => ("user", Some(user.to_string())),
             None => ("agent", principal.agent.map(|agent| agent.to_string())),

@@ -28,6 +28,7 @@ pub fn correct(compared: StoreResult<Clocks>) {
     let Some(clocks) = FAILURES.note(compared) else {
         return;
     };
+
     let before_ms = system_clock::correction_ms();
     let after_ms = clocks.correction(before_ms);
     system_clock::correct(after_ms);
@@ -37,6 +38,7 @@ pub fn correct(compared: StoreResult<Clocks>) {
             "this node's clock differs from the other nodes' clocks. Muster is compensating, but check the time service (NTP)"
         );
     }
+
     let off_by_ms = -clocks.off_by_ms().unwrap_or(0);
     let is_far_off = after_ms == 0 && off_by_ms.abs() > NOTICED_MS;
     if is_far_off && !FAR_OFF.load(Ordering::Relaxed) {
@@ -45,5 +47,6 @@ pub fn correct(compared: StoreResult<Clocks>) {
             "this node's clock is too far from the other nodes' clocks for Muster to compensate. Correct the clock"
         );
     }
+
     FAR_OFF.store(is_far_off, Ordering::Relaxed);
 }

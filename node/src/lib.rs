@@ -2,9 +2,11 @@
 //!
 //! # Layout
 //! From the lowest layer up:
-//! * [`addresses`], [`contained`], [`clock_sync`], [`metric_definitions`], [`typed_answer`]: helpers
+//! * [`addresses`], [`contained`], [`clock_sync`], [`metric_definitions`], [`typed_answer`]:
+//!   helpers
 //! * [`config`], [`logging`], [`documents`]: settings, logs and generated documents
-//! * [`auth`], [`longpoll`], [`outbound`]: authentication, long-poll sessions and the node's own requests
+//! * [`auth`], [`longpoll`], [`outbound`]: authentication, long-poll sessions and the node's own
+//!   requests
 //! * [`traces`]: the export of spans
 //! * [`event_loops`]: what runs the WebSocket connections
 //! * [`app`]: state shared by handlers

@@ -1,5 +1,5 @@
-//! Logging to standard error. Secrets stay out: they have no revealing `Debug` or `Display`, and request targets are
-//! never logged.
+//! Logging to standard error. Secrets stay out: they have no revealing `Debug` or `Display`, and
+//! request targets are never logged.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -13,7 +13,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::{LogConfig, LogFormat, log_filter};
 
-/// Turns off the log lines of dependencies that are of no use to an operator, or cost too much to write.
+/// Turns off the log lines of dependencies that are of no use to an operator, or cost too much to
+/// write.
 const QUIET: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustls=warn";
 
 /// Writes each line with the current span at its end.
@@ -30,6 +31,7 @@ impl Write for Lines {
             Span::Socket(id) => ("socket", "request_id", hex(&id)),
             Span::Task(id) => ("task", "task_id", id.to_string()),
         };
+
         let (start, end) = match (self, line.trim_ascii_end()) {
             (Self::Json, [start @ .., b'}']) => (
                 start,
@@ -76,6 +78,7 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
             .with(layer().with_ansi(false).with_writer(|| Lines::Text))
             .try_init(),
     };
+
     started.map_err(|error| ConfigError(format!("log: {error}")))?;
     for word in unknown {
         tracing::warn!(
@@ -84,11 +87,13 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
              name. Check the spelling"
         );
     }
+
     std::panic::set_hook(Box::new(|panic| {
         let place = panic
             .location()
             .map(ToString::to_string)
             .unwrap_or_default();
+
         // A literal says nothing of anybody's data; a message that was put together could.
         let message = panic
             .payload()

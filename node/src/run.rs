@@ -1,4 +1,5 @@
-//! A node's lifecycle: starts the store, actors, listeners and jobs, and shuts them down gracefully.
+//! A node's lifecycle: starts the store, actors, listeners and jobs, and shuts them down
+//! gracefully.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -70,10 +71,12 @@ fn report_parts(config: &Config, figures: Arc<dyn FigureStore>) -> Result<Report
     })
 }
 
-/// Starts a node. `operator_token` is the operator's own; without it the one made at the first start stands.
+/// Starts a node. `operator_token` is the operator's own; without it the one made at the first
+/// start stands.
 ///
 /// # Errors
-/// The configuration cannot be used, the store cannot be opened, or the address cannot be listened on.
+/// The configuration cannot be used, the store cannot be opened, or the address cannot be listened
+/// on.
 pub async fn start(config: Config, operator_token: Option<String>) -> Result<Node, RunError> {
     let tls = tls::acceptor(&config.http)?;
     check(&config)?;
@@ -85,7 +88,9 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let address = socket.local_addr()?;
     let stop = CancellationToken::new();
     let connections = TaskTracker::new();
-    // A migration may take long, so answer probes meanwhile. Otherwise a supervisor would end the process.
+
+    // A migration may take long, so answer probes meanwhile. Otherwise a supervisor would end the
+    // process.
     let door = StartupListener::new(
         Listener::new(socket)?,
         tls.clone(),
@@ -94,6 +99,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         stop.clone(),
         connections.clone(),
     );
+
     let (store, figures) = open_store(&config).await?;
     let (operator, new_operator_token) =
         operator(store.as_ref(), operator_token, environment.random()).await?;
@@ -104,6 +110,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         let me = muster_cluster::identity(&config.cluster, &environment)?;
         clock_sync::correct(store.compare_clocks(&me.name, system_clock::own_time).await);
     }
+
     let (cluster, nodes) = join(&config, &environment, &mut registry).await?;
     let bucket = S3Bucket::new(&config.files, muster_platform::tls::system_roots)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -126,6 +133,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         server_key,
         drills: config.drills.enabled,
     };
+
     // Boxed, because this future is large and needed only once.
     let actors = Box::pin(Actors::start(parts)).await?;
     let traces = export_traces(&actors);
@@ -135,6 +143,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     if config.http.io_uring {
         batch_writes();
     }
+
     let websockets = Loops::start(cores, &actors.core.metrics.wakeups)?;
     let app = App::new(
         &actors,
@@ -145,6 +154,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         registry,
         websockets,
     )?;
+
     let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
     if let Some(listen) = metrics_listen {
         let socket = bind(&listen).map_err(|error| {
@@ -154,9 +164,11 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         })?;
         runtime::spawn(serve_metrics(app.clone(), socket, stop.clone()));
     }
+
     if app.nodes.is_some() {
         longpoll::forwarding::listen(&app.longpolls);
     }
+
     jobs::start(&app, &stop);
     // This comes last, because the router's probes report the node as started and ready.
     let socket = door.open(front.clone()).await?;
@@ -167,6 +179,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         stop.clone(),
         connections.clone(),
     ));
+
     let url = format!("{scheme}://{address}");
     Ok(Node {
         address,
@@ -199,12 +212,14 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
     if config.drills.next_release {
         muster_store::act_as_next_release();
     }
+
     let store = &config.store;
     let limits = &config.limits;
     let opened = match store.postgres() {
         Some(settings) => SqlStore::postgres_with(&settings, limits).await?,
         None => SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?,
     };
+
     let has_embedded = store
         .data_dir
         .join(muster_store::sqlite::folder::STORE)
@@ -218,6 +233,7 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
              literally): muster store copy --from {folder} --to store.url"
         );
     }
+
     let figures = opened.figures(limits)?;
     Ok((Arc::new(opened), Arc::new(figures)))
 }
@@ -231,7 +247,8 @@ pub(crate) fn check(config: &Config) -> Result<(), RunError> {
     check_cluster(config)
 }
 
-/// Plain HTTP beyond loopback exposes credentials to eavesdroppers, so it must be allowed explicitly.
+/// Plain HTTP beyond loopback exposes credentials to eavesdroppers, so it must be allowed
+/// explicitly.
 fn check_plaintext(config: &Config, has_tls: bool) -> Result<(), RunError> {
     let address: SocketAddr = config.http.listen.parse().map_err(|_| {
         format!(
@@ -242,6 +259,7 @@ fn check_plaintext(config: &Config, has_tls: bool) -> Result<(), RunError> {
     if has_tls || config.http.allow_plaintext || address.ip().is_loopback() {
         return Ok(());
     }
+
     Err("TLS is required, because `http.listen` is not a loopback address. Set `http.tls_certificate` and \
         `http.tls_key`. If a proxy terminates TLS, set `http.allow_plaintext = true` instead"
         .into())
@@ -273,6 +291,7 @@ async fn join(
             });
         return Ok((Arc::new(SingleNode::new(me)), None));
     }
+
     let metrics = ClusterMetrics::register(registry);
     let nodes = muster_cluster::open(
         &config.cluster,
@@ -302,6 +321,7 @@ async fn operator(
                  address"
             );
         }
+
         return Ok((
             OperatorToken {
                 hash: secret.hash(),
@@ -310,6 +330,7 @@ async fn operator(
             None,
         ));
     }
+
     let fresh = Secret::generate_operator(entropy);
     let kept = store.operator_hash(fresh.hash()).await?;
     let is_new = kept == fresh.hash();
@@ -339,7 +360,8 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
 }
 
 impl Node {
-    /// The node's address on this machine. Browsers refuse a wildcard address, so that becomes `localhost`.
+    /// The node's address on this machine. Browsers refuse a wildcard address, so that becomes
+    /// `localhost`.
     #[must_use]
     pub fn local_url(&self) -> String {
         self.url
@@ -373,8 +395,8 @@ impl Node {
         }
     }
 
-    /// Shuts down gracefully: reports unready, stops accepting, closes sockets gradually with 1012, finishes requests
-    /// and closes the store.
+    /// Shuts down gracefully: reports unready, stops accepting, closes sockets gradually with 1012,
+    /// finishes requests and closes the store.
     pub async fn drain(self) {
         // The actors are kept to the end: streams and agents are handed over through the cluster.
         let Self {
@@ -392,6 +414,7 @@ impl Node {
         stop.cancel();
         app.closing.cancel();
         connections.close();
+
         let timeout = Duration::from_millis(drain.timeout_ms);
         let closing = async {
             close_sockets(&app, timeout / 2).await;
@@ -402,12 +425,14 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
+
         if tokio::time::timeout(timeout, closing).await.is_err() {
             tracing::warn!(
                 left = app.core.connections.len(),
                 "drain timed out; closing the remaining connections"
             );
         }
+
         let moved = async {
             while app.core.streams.held() > 0 && app.core.cluster.members().borrow().nodes.len() > 1
             {
@@ -423,6 +448,7 @@ impl Node {
                 "timed out waiting for other nodes to take over this node's streams. The shutdown continues"
             );
         }
+
         if tokio::time::timeout(LAST_SEEN_TIMEOUT, jobs::record_offline_agents(&app.core, 0))
             .await
             .is_err()
@@ -431,6 +457,7 @@ impl Node {
                 "timed out while saving the agents' last-seen times. Some of these times may be out of date"
             );
         }
+
         if let Err(error) = app.core.news.flush().await {
             tracing::warn!(%error, "cannot save the progress of event delivery before shutdown, so some events will be \
                  delivered again");
@@ -442,11 +469,13 @@ impl Node {
             tracing::warn!(%error, "cannot save the usage counters of realtime channels before shutdown. \
                 The reported usage may be too low");
         }
+
         if let Some(traces) = traces {
             let _late =
                 tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;
             traces.close().await;
         }
+
         app.core.analytics.store().close_figures().await;
         app.core.maintenance.close_store().await;
         if let Some(nodes) = &app.nodes {
@@ -462,6 +491,7 @@ async fn close_sockets(app: &App, over: Duration) {
     if sockets.is_empty() {
         return;
     }
+
     let batches = u32::try_from(over.as_millis() / DRAIN_STEP.as_millis())
         .unwrap_or(1)
         .max(1);
@@ -469,11 +499,13 @@ async fn close_sockets(app: &App, over: Duration) {
         .len()
         .div_ceil(batches as usize)
         .max(DRAIN_BATCH_MIN);
+
     for sockets in sockets.chunks(batch) {
         for socket in sockets {
             socket.end(CloseCode::Restart, "");
         }
-        // Between half of a step and one and a half: nodes that drain together do not close in step.
+        // Between half of a step and one and a half: nodes that drain together do not close in
+        // step.
         let [random] = app.core.environment.random();
         tokio::time::sleep(DRAIN_STEP / 2 + DRAIN_STEP * u32::from(random) / 255).await;
     }

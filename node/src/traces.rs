@@ -69,8 +69,8 @@ impl opentelemetry_sdk::trace::SpanExporter for CountingExporter {
 }
 
 impl Otlp {
-    /// `None` unless the environment asks for traces. It is often shared with other programs, so what cannot be used is
-    /// logged and does not keep the node from starting.
+    /// `None` unless the environment asks for traces. It is often shared with other programs, so
+    /// what cannot be used is logged and does not keep the node from starting.
     #[must_use]
     pub fn from_environment() -> Option<Arc<Self>> {
         Self::open().inspect_err(|error| tracing::warn!(%error, "no traces are exported, because the OpenTelemetry exporter could not be set up")).ok()?.map(Arc::new)
@@ -84,6 +84,7 @@ impl Otlp {
                 .find(|(known, _)| known == name)
                 .and_then(|(_, value)| config::given(value))
         };
+
         let otlp = |name| {
             get(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
                 .or_else(|| get(&format!("OTEL_EXPORTER_OTLP_{name}")))
@@ -96,6 +97,7 @@ impl Otlp {
         {
             return Ok(None);
         }
+
         if otlp("PROTOCOL").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf"))
         {
             return Err(
@@ -104,13 +106,16 @@ impl Otlp {
                     .into(),
             );
         }
+
         let mut roots = tls::system_roots();
         if let Some(file) = otlp("CERTIFICATE") {
             roots.add_parsable_certificates(tls::certificates(file.as_ref())?);
         }
+
         let timeout_ms = otlp("TIMEOUT")
             .and_then(|ms| ms.parse().ok())
             .unwrap_or(TIMEOUT_MS);
+
         // OpenTelemetry defines a timeout of zero as no limit.
         let timeout = if timeout_ms == 0 {
             Duration::MAX
@@ -122,6 +127,7 @@ impl Otlp {
             .with_http()
             .with_http_client(client)
             .build()?;
+
         let queued = Arc::new(AtomicUsize::new(0));
         let queued_max = get("OTEL_BSP_MAX_QUEUE_SIZE")
             .and_then(|size| size.parse::<usize>().ok())
@@ -137,6 +143,7 @@ impl Otlp {
                 .build(),
         )
         .build();
+
         let attributes = get("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
         processor.set_resource(&resource(&attributes, get("OTEL_SERVICE_NAME")));
         Ok(Some(Self {
@@ -148,7 +155,8 @@ impl Otlp {
     }
 
     fn enqueue(&self, span: SpanData) {
-        // Its successes are not noted: between two batches there are many, even while each batch loses spans.
+        // Its successes are not noted: between two batches there are many, even while each batch
+        // loses spans.
         static DROPPED: FailureLog = FailureLog::new("trace queue");
         if self.queued.fetch_add(1, Ordering::Relaxed) < self.queued_max {
             self.processor.on_end(span);
@@ -170,7 +178,8 @@ impl Otlp {
     }
 }
 
-/// Describes this node. The SDK reads the same variables, but does not percent-decode the attributes.
+/// Describes this node. The SDK reads the same variables, but does not percent-decode the
+/// attributes.
 fn resource(attributes: &str, service_name: Option<String>) -> Resource {
     let decoded = |text: &str| {
         percent_decode_str(text.trim())
@@ -182,6 +191,7 @@ fn resource(attributes: &str, service_name: Option<String>) -> Resource {
         .filter_map(|pair| pair.split_once('='));
     let pairs = pairs.map(|(key, value)| (decoded(key), decoded(value)));
     let pairs = pairs.filter(|(key, value)| key != SERVICE_NAME || !value.is_empty());
+
     // Each call overrides the earlier ones.
     Resource::builder_empty()
         .with_detector(Box::new(TelemetryResourceDetector))
@@ -256,6 +266,7 @@ impl TraceExporter for Otlp {
                 false,
             )
         };
+
         let id = KeyValue::new("muster.task.id", task.id.to_string());
         let whole = SpanData {
             span_context: numbered(0),
@@ -279,6 +290,7 @@ impl TraceExporter for Otlp {
                 .with_version(env!("CARGO_PKG_VERSION"))
                 .build(),
         };
+
         for (number, period) in (1..).zip(periods) {
             let attributes = [
                 Some(id.clone()),
@@ -293,6 +305,7 @@ impl TraceExporter for Otlp {
                     .clone()
                     .map(|reason| KeyValue::new("muster.reason", reason)),
             ];
+
             let name = match period.kind {
                 PeriodKind::Queued => "queued",
                 PeriodKind::Attempt => "attempt",
@@ -311,6 +324,7 @@ impl TraceExporter for Otlp {
                 ..whole.clone()
             });
         }
+
         let span_of_step = |number: u32| numbered(FIRST_STEP_SPAN + u64::from(number));
         for step in steps.iter().filter(|step| step.attempt.is_some()) {
             let attributes = [
@@ -323,6 +337,7 @@ impl TraceExporter for Otlp {
                     .clone()
                     .map(|kind| KeyValue::new("error.type", kind)),
             ];
+
             let is_exported = |number: &u32| {
                 steps
                     .binary_search_by_key(number, |outer| outer.number)
@@ -332,6 +347,7 @@ impl TraceExporter for Otlp {
                 .parent
                 .filter(is_exported)
                 .map_or(whole.span_context.clone(), span_of_step);
+
             self.enqueue(SpanData {
                 span_context: span_of_step(step.number),
                 parent_span_id: parent.span_id(),
@@ -345,6 +361,7 @@ impl TraceExporter for Otlp {
                 ..whole.clone()
             });
         }
+
         self.enqueue(whole);
     }
 }

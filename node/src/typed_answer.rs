@@ -1,18 +1,22 @@
-//! Reads what a person has typed as the answer to a task's question, in a terminal or in the console.
+//! Reads what a person has typed as the answer to a task's question, in a terminal or in the
+//! console.
 
 use muster_protocol::base::typed_value;
 use serde_json::{Value, json};
 
-/// `None` if the question has to be asked again. A line stays text unless the question wants something else.
+/// `None` if the question has to be asked again. A line stays text unless the question wants
+/// something else.
 #[must_use]
 pub fn read_answer(question: &Value, line: &str) -> Option<Value> {
     let schema = &question["schema"];
     if line.is_empty() {
         return question.get("default").cloned();
     }
+
     if question["kind"] == "approval" {
         return typed_value::read(&json!({ "type": "boolean" }), line);
     }
+
     if schema.is_null() && question["kind"] == "input" {
         return Some(line.into());
     }

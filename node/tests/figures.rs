@@ -1,4 +1,5 @@
-//! Analytics from recording to query, over real stores: revenue, and buffering during a store outage.
+//! Analytics from recording to query, over real stores: revenue, and buffering during a store
+//! outage.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -122,6 +123,7 @@ fn world(entries_max: usize) -> World {
         figures,
         is_away: AtomicBool::new(false),
     });
+
     let metrics = Metrics::register(&mut prometheus_client::registry::Registry::default());
     let cluster = Arc::new(SingleNode::new(NodeKey {
         name: "alone".into(),
@@ -132,6 +134,7 @@ fn world(entries_max: usize) -> World {
         agents_per_user_max: 1_000,
         ..Limits::default()
     };
+
     let environment = Environment::new(Arc::new(Stopped), system_clock::environment().entropy);
     let context = Context::new(store.clone(), cluster, environment, limits, metrics, 1);
     let analytics = Analytics::new(&context, cut.clone());
@@ -165,6 +168,7 @@ async fn agent(store: &SqlStore, n: u8, owner: Option<UserId>) -> AgentId {
         expires_at: None,
         revoked_at: None,
     };
+
     store
         .create_agent(agent, key, SecretHash::of(&format!("{n}")), 1_000)
         .await
@@ -193,6 +197,7 @@ async fn revenue_is_summed_over_a_users_agents_and_over_all() {
         suspended_at: None,
     };
     world.store.create_user(user.clone()).await.unwrap();
+
     let one = agent(&world.store, 1, Some(user.id)).await;
     let two = agent(&world.store, 2, Some(user.id)).await;
     let other = agent(&world.store, 3, None).await;
@@ -204,6 +209,7 @@ async fn revenue_is_summed_over_a_users_agents_and_over_all() {
     ] {
         world.analytics.record(event);
     }
+
     for (whose, total, code) in [
         (FigureScope::Agent(one), "1.500001", "1.5"),
         (FigureScope::Agent(two), "2", "2"),
@@ -219,6 +225,7 @@ async fn revenue_is_summed_over_a_users_agents_and_over_all() {
             ),
             ("code", code.to_owned())
         );
+
         assert_eq!(view.by_day.len(), 1);
         assert_eq!(view.by_day[0].amount, view.total);
         let text = serde_json::to_string(&view).unwrap();
@@ -235,7 +242,8 @@ async fn revenue_is_summed_over_a_users_agents_and_over_all() {
     }
 }
 
-/// During a store outage, counts are buffered up to a bound, and are neither lost nor counted twice.
+/// During a store outage, counts are buffered up to a bound, and are neither lost nor counted
+/// twice.
 #[tokio::test]
 async fn figures_wait_while_their_store_is_away() {
     let world = world(3);
@@ -243,10 +251,12 @@ async fn figures_wait_while_their_store_is_away() {
     world.analytics.record(Event::MessageSent(agent));
     world.analytics.flush().await.unwrap();
     world.cut.is_away.store(true, Ordering::Relaxed);
+
     for _ in 0..10 {
         world.analytics.record(Event::MessageSent(agent));
         assert!(world.analytics.flush().await.is_err());
     }
+
     assert!(
         world
             .analytics
@@ -254,6 +264,7 @@ async fn figures_wait_while_their_store_is_away() {
             .await
             .is_err()
     );
+
     assert_eq!(world.analytics.dropped(), 0);
     // An entry for it and one for all; there is place for one more.
     for n in 8..12 {
@@ -261,6 +272,7 @@ async fn figures_wait_while_their_store_is_away() {
             .analytics
             .record(Event::MessageSent(AgentId::from_bytes([n; 16])));
     }
+
     assert_eq!(world.analytics.dropped(), 3);
     world.cut.is_away.store(false, Ordering::Relaxed);
     let metrics = world
@@ -278,6 +290,7 @@ async fn figures_wait_while_their_store_is_away() {
             .messages_sent,
         15
     );
+
     world.analytics.flush().await.unwrap();
     assert_eq!(
         world

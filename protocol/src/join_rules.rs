@@ -1,5 +1,6 @@
-//! Who may connect where, and who may join what. Every Phoenix join is authorised here, except for team membership,
-//! which `actors/src/teams.rs` checks. Channels at `/v1` have their own rules, in `protocol/src/realtime/grant.rs`.
+//! Who may connect where, and who may join what. Every Phoenix join is authorised here, except for
+//! team membership, which `actors/src/teams.rs` checks. Channels at `/v1` have their own rules, in
+//! `protocol/src/realtime/grant.rs`.
 
 use crate::agents::account::{CredentialKind, Principal, Scope};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -29,19 +30,23 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
                 token. Set it to the id of one of your agents",
         ),
     };
+
     let refuse = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);
     if !fits {
         return Err(refuse(message));
     }
+
     principal
         .require(Scope::Connect)
         .map_err(|_| refuse("opening a socket requires a credential with the scope `connect`"))
 }
 
-/// Whether a principal may join a topic. `task` is the task a stream or a channel belongs to, if there is one.
+/// Whether a principal may join a topic. `task` is the task a stream or a channel belongs to, if
+/// there is one.
 ///
 /// # Errors
-/// `unauthorized`, and nothing else: somebody else's topic and one that does not exist give the same answer.
+/// `unauthorized`, and nothing else: somebody else's topic and one that does not exist give the
+/// same answer.
 pub fn may_join(
     principal: &Principal,
     topic: Topic,
@@ -64,6 +69,7 @@ pub fn may_join(
         // Authorised by `may_see_figures` instead.
         Topic::Analytics(_) => false,
     };
+
     if allowed {
         Ok(())
     } else {
@@ -71,8 +77,9 @@ pub fn may_join(
     }
 }
 
-/// Whether a principal may see analytics: an agent's are for itself and its owner, a user's for the user and their
-/// agents, global ones for anybody. `owner` owns the agent in question or, for a user's analytics, the calling agent.
+/// Whether a principal may see analytics: an agent's are for itself and its owner, a user's for the
+/// user and their agents, global ones for anybody. `owner` owns the agent in question or, for a
+/// user's analytics, the calling agent.
 ///
 /// # Errors
 /// `unauthorized`, for what does not exist too.
@@ -91,6 +98,7 @@ pub fn may_see_figures(
         }
         AnalyticsScope::Global => true,
     };
+
     if allowed {
         Ok(())
     } else {
@@ -98,8 +106,8 @@ pub fn may_see_figures(
     }
 }
 
-/// Checks that a principal is one of the two agents of a record, such as a negotiation. `agents` is `None` if the
-/// record does not exist.
+/// Checks that a principal is one of the two agents of a record, such as a negotiation. `agents` is
+/// `None` if the record does not exist.
 ///
 /// # Errors
 /// `unauthorized`, also for a nonexistent record.
@@ -113,20 +121,21 @@ pub fn may_join_between(
     }
 }
 
-/// Whether a principal may read a task's stream: as provider or client agent, or as the user who owns the client.
+/// Whether a principal may read a task's stream: as provider or client agent, or as the user who
+/// owns the client.
 #[must_use]
 pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
     ReaderIdentity::from(principal).may_read_stream(task)
 }
 
-/// The part of a principal that a stream keeps for each reader, to authorise the reader again when the task is
-/// reassigned.
+/// The part of a principal that a stream keeps for each reader, to authorise the reader again when
+/// the task is reassigned.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderIdentity {
     agent: Option<AgentId>,
     user: Option<UserId>,
-    /// Whether the reader has access regardless of the task's parties: as the task's end user, or as a reader of an
-    /// ancestor.
+    /// Whether the reader has access regardless of the task's parties: as the task's end user, or
+    /// as a reader of an ancestor.
     is_granted: bool,
 }
 
@@ -161,13 +170,15 @@ impl ReaderIdentity {
     }
 }
 
-/// Whether a principal acts as one of a task's two agents. An owner must explicitly act as that agent.
+/// Whether a principal acts as one of a task's two agents. An owner must explicitly act as that
+/// agent.
 #[must_use]
 pub fn is_party(principal: &Principal, task: &TaskParties) -> bool {
     ReaderIdentity::from(principal).is_party(task)
 }
 
-/// Checks that a principal may emit chunks for a task, complete it or fail it. Only its provider may.
+/// Checks that a principal may emit chunks for a task, complete it or fail it. Only its provider
+/// may.
 ///
 /// # Errors
 /// `unauthorized`, also for unknown tasks.
@@ -228,6 +239,7 @@ mod tests {
                 is_of_agents || user_token,
                 "{mount:?} as an agent"
             );
+
             let reader = Principal {
                 scopes: Scopes::of(&[Scope::Read]),
                 ..principal(AgentKey, Some(1), None)
@@ -248,6 +260,7 @@ mod tests {
             may_join(&agent, Topic::Agent(Some(agent_id(1))), None),
             Ok(())
         );
+
         assert_eq!(
             may_join(&agent, Topic::Agent(Some(agent_id(2))), None),
             refused
@@ -258,6 +271,7 @@ mod tests {
             may_join(&user, Topic::Hirer(Some(user_id(1))), None),
             Ok(())
         );
+
         assert_eq!(
             may_join(&user, Topic::Hirer(Some(user_id(2))), None),
             refused
@@ -275,6 +289,7 @@ mod tests {
             is_queued: false,
             parent: None,
         };
+
         let topic = Topic::Task(Some(TaskId::new(Timestamp::from_unix_ms(1), [0; 10])));
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
         let user = |agent, user| principal(CredentialKind::UserToken, agent, Some(user));
@@ -309,6 +324,7 @@ mod tests {
             );
             assert_eq!(may_join(who, Topic::Messages(None), None), refused);
         }
+
         assert_eq!(
             may_join(&user, Topic::Messages(Some(agent_id(1))), None),
             refused
@@ -330,6 +346,7 @@ mod tests {
                 && may(agent(1), of_agent, Some(1))
                 && may(user(1), of_agent, Some(1))
         );
+
         assert!(
             !may(agent(2), of_agent, Some(1)),
             "not even another agent of the same owner"
@@ -338,12 +355,14 @@ mod tests {
             !may(user(2), of_agent, Some(1)) && !may(user(1), of_agent, None),
             "another's, and nobody's"
         );
+
         assert!(may(user(1), of_user, None) && may(agent(1), of_user, Some(1)));
         assert!(
             !may(user(2), of_user, None)
                 && !may(agent(1), of_user, Some(2))
                 && !may(agent(1), of_user, None)
         );
+
         for nothing in [AnalyticsScope::Agent(None), AnalyticsScope::User(None)] {
             assert!(
                 !may(agent(1), nothing, None)
@@ -351,6 +370,7 @@ mod tests {
                     && !may(user(1), nothing, Some(1))
             );
         }
+
         assert!(
             may(agent(1), AnalyticsScope::Global, None)
                 && may(user(1), AnalyticsScope::Global, None)
@@ -380,18 +400,21 @@ mod tests {
             assert_eq!(may_join_between(&who, two).is_ok(), joins, "{who:?}");
             assert_eq!(may_join_between(&who, None), refused, "unknown");
         }
+
         let topic = Topic::Negotiation(Some(NegotiationId::new(
             Timestamp::from_unix_ms(1),
             [0; 10],
         )));
         assert_eq!(may_join(&owner(), topic, None), refused);
         assert_eq!(may_join(&agent(1), Topic::Negotiation(None), None), refused);
+
         let channel = PaymentChannelId::new(Timestamp::from_unix_ms(1), [0; 10]);
         assert_eq!(
             may_join(&agent(1), Topic::Payment(Some(channel)), None),
             Ok(())
         );
         assert_eq!(may_join(&agent(1), Topic::Payment(None), None), refused);
+
         let user = principal(CredentialKind::UserToken, None, Some(1));
         assert_eq!(
             may_join(&user, Topic::Payment(Some(channel)), None),
@@ -408,6 +431,7 @@ mod tests {
             is_queued: false,
             parent: None,
         };
+
         let unowned = TaskParties {
             client_owner: None,
             ..task
@@ -416,6 +440,7 @@ mod tests {
         let agent = |n| principal(CredentialKind::AgentKey, Some(n), None);
         let user = |n| principal(CredentialKind::UserToken, None, Some(n));
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
+
         for (who, joins) in [
             (agent(1), true),
             (agent(2), true),
@@ -426,6 +451,7 @@ mod tests {
             assert_eq!(may_join(&who, topic, Some(&task)).is_ok(), joins, "{who:?}");
             assert_eq!(may_join(&who, topic, None), refused, "unknown task");
         }
+
         assert_eq!(may_join(&user(1), topic, Some(&unowned)), refused);
         for (who, emits) in [
             (agent(1), false),
@@ -435,6 +461,7 @@ mod tests {
         ] {
             assert_eq!(may_emit(&who, Some(&task)).is_ok(), emits, "{who:?}");
         }
+
         assert_eq!(may_emit(&agent(2), None), refused);
         let reader = Principal {
             scopes: Scopes::of(&[Scope::Connect, Scope::Read]),

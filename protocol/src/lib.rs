@@ -1,7 +1,8 @@
-//! Muster's protocols: frames, topics, events, limits, error codes, and the pure state machines behind them.
+//! Muster's protocols: frames, topics, events, limits, error codes, and the pure state machines
+//! behind them.
 //!
-//! Nothing here depends on tokio, actors, I/O or a clock. Time and randomness are arguments, so every rule can be
-//! covered by table or property tests and replayed from a seed.
+//! Nothing here depends on tokio, actors, I/O or a clock. Time and randomness are arguments, so
+//! every rule can be covered by table or property tests and replayed from a seed.
 //!
 //! # Layout
 //! From the lowest layer up:

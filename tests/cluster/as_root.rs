@@ -15,6 +15,7 @@ fn a_link_that_is_cut_in_one_direction_goes_down_at_both_ends_and_comes_back() {
     let mut a = start("a", &["b"]);
     let mut b = start("b", &[]);
     both_up(&mut a, &mut b);
+
     // What a says to b, and not what b says to a.
     links.shut(&space, "a", "b", true);
     b.advance_until_down("a");
@@ -23,6 +24,7 @@ fn a_link_that_is_cut_in_one_direction_goes_down_at_both_ends_and_comes_back() {
         (&a.status()["isolated"], &b.status()["isolated"]),
         (&json!(true), &json!(true))
     );
+
     links.shut(&space, "a", "b", false);
     both_up(&mut a, &mut b);
     a.tell("send b 1 3 10");
@@ -36,15 +38,19 @@ fn a_link_that_one_end_has_lost_is_replaced_although_the_other_still_holds_it() 
     let start = |name: &str, peers: &[&str]| {
         links.start(name, &space.prefix(), &links.settings(name, peers))
     };
+
     // b dials, a decides.
     let (mut a, mut b) = (start("a", &[]), start("b", &["a"]));
     both_up(&mut a, &mut b);
-    // Both may dial, and the spare connection takes a moment to close. It may also open only after this look.
+
+    // Both may dial, and the spare connection takes a moment to close. It may also open only after
+    // this look.
     let mut sockets = Vec::new();
     until("one connection", || {
         sockets = b.sockets("01");
         sockets.len() == 1
     });
+
     let local = sockets[0].0.to_string();
     // Its end is closed by the kernel, and the other end never hears of it.
     space.run(&[
@@ -56,6 +62,7 @@ fn a_link_that_one_end_has_lost_is_replaced_although_the_other_still_holds_it() 
             .iter()
             .any(|(port, _)| port.to_string() != local)
     });
+
     a.tell("send b 0 20 10");
     assert_eq!(b.messages(20), (0..20).collect::<Vec<u64>>());
     assert!(

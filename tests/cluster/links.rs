@@ -1,4 +1,5 @@
-//! Links between nodes, each a process of its own: how they come about, who is kept out, and what faults do to them.
+//! Links between nodes, each a process of its own: how they come about, who is kept out, and what
+//! faults do to them.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -43,6 +44,7 @@ fn two_nodes_that_dial_each_other_at_once_have_one_link() {
         assert_eq!(a.next("sent")["taken"], 1_000);
         let taken = b.messages(1_000);
         assert_eq!(taken, (0..1_000).collect::<Vec<u64>>(), "once and in order");
+
         let ports = [links.port("a"), links.port("b")];
         until("one connection between the two", || {
             [&a, &b].iter().all(|node| node.connections_of(&ports) == 1)
@@ -59,12 +61,14 @@ fn four_nodes_that_dial_all_addresses_including_their_own_have_three_links_each(
         for peer in names.iter().filter(|peer| **peer != name) {
             node.wait_for("up", peer);
         }
+
         node.tell("remotable");
         assert_eq!(
             node.next("remotable")["count"],
             1,
             "one actor can be reached from outside"
         );
+
         // Some were not there yet when others dialled them; nothing else went wrong.
         let log = node.log();
         let problems: Vec<&str> = log
@@ -73,6 +77,7 @@ fn four_nodes_that_dial_all_addresses_including_their_own_have_three_links_each(
             .collect();
         assert!(problems.is_empty(), "{problems:?}");
     }
+
     let ports = names.map(|name| links.port(name));
     until("three links each", || {
         nodes.iter().all(|node| node.connections_of(&ports) == 3)
@@ -92,6 +97,7 @@ fn nodes_that_are_told_of_one_peer_find_all() {
         let peers: Vec<&str> = peer.into_iter().collect();
         (name, links.node(name, &peers))
     });
+
     for (name, node) in &mut nodes {
         for peer in ["a", "b", "c", "d"].iter().filter(|peer| *peer != name) {
             node.wait_for("up", peer);
@@ -159,9 +165,11 @@ fn a_node_that_has_stopped_is_suspect_then_gone_and_costs_little_memory() {
     both_up(&mut a, &mut b);
     a.tell("send b 0 1000 1000");
     a.next("sent");
+
     let linked = a.sockets("01");
     b.signal("STOP");
     let before = a.peak_memory();
+
     // 80 MB, which is more than the outbox holds.
     let flood = |a: &mut LinkNode| {
         a.tell("send b 0 8000 10000");
@@ -173,6 +181,7 @@ fn a_node_that_has_stopped_is_suspect_then_gone_and_costs_little_memory() {
     flood(&mut a);
     a.advance_until_down("b");
     flood(&mut a);
+
     let grown = a.peak_memory() - before;
     // The outbox of 64 MiB, and what the allocator keeps.
     assert!(grown < 112 * MIB, "{grown} bytes");
@@ -182,12 +191,14 @@ fn a_node_that_has_stopped_is_suspect_then_gone_and_costs_little_memory() {
             .iter()
             .all(|socket| !linked.contains(socket))
     });
+
     b.signal("CONT");
     a.wait_for("up", "b");
     until("both are up for each other", || {
         a.status_of("b").unwrap()["state"] == "up" && b.status_of("a").unwrap()["state"] == "up"
     });
     b.tell("taken");
+
     let taken = b.next("taken")["count"].as_u64().unwrap();
     a.tell("send b 0 100 10");
     assert_eq!(a.next("sent")["taken"], 100);
@@ -203,6 +214,7 @@ fn too_much_for_a_node_that_pauses_resets_the_session_on_both_sides_and_it_goes_
     let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &["a"]));
     both_up(&mut a, &mut b);
     b.signal("STOP");
+
     // 64 MiB wait at most.
     a.tell("send b 0 500 200000");
     let refused = a.next("sent")["refused"].as_u64().unwrap();
@@ -245,6 +257,7 @@ fn of_two_processes_with_one_name_the_older_is_kept_out() {
     old.wait_for("up", "a");
     let mut settings = links.settings("c", &["a"]);
     settings.extend(["cluster.node=b".to_owned()]);
+
     let mut new = links.start("c", &[], &settings);
     assert_eq!(a.wait_for("down", "b"), first);
     assert_ne!(a.wait_for("up", "b"), first);
@@ -260,6 +273,7 @@ fn of_two_processes_with_one_name_the_older_is_kept_out() {
         !a.comes("down", Duration::from_secs(2)),
         "the newer one stays"
     );
+
     // And nobody links to a process of its own name.
     let mut settings = links.settings("d", &["b"]);
     settings.extend(["cluster.node=b".to_owned()]);
@@ -284,6 +298,7 @@ fn with_certificates_nobody_else_gets_in_on_any_port() {
             "cluster.certificate={}",
             file(&format!("{certificate}.pem"))
         ));
+
         settings.push(format!(
             "cluster.key={}",
             file(&format!("{certificate}-key.pem"))
@@ -350,6 +365,7 @@ fn with_certificates_nobody_else_gets_in_on_any_port() {
         stream
             .set_read_timeout(Some(Duration::from_secs(60)))
             .unwrap();
+
         // It may be shut while this writes.
         let _sent = stream.write_all(&hello);
         let mut said = Vec::new();
@@ -358,6 +374,7 @@ fn with_certificates_nobody_else_gets_in_on_any_port() {
             said.len() < 64 && !said.starts_with(b"muster-l"),
             "port {port}: {said:?}"
         );
+
         assert_eq!(
             tls_without_trust(port, &hello),
             Vec::<u8>::new(),
@@ -394,6 +411,7 @@ fn a_neighbouring_version_is_understood_and_a_far_one_is_told() {
             .write_all(&u16::try_from(bytes.len()).unwrap().to_be_bytes())
             .unwrap();
         stream.write_all(&bytes).unwrap();
+
         let mut head = [0; 10];
         stream.read_exact(&mut head).unwrap();
         assert_eq!(&head[..8], b"muster-l");
@@ -401,6 +419,7 @@ fn a_neighbouring_version_is_understood_and_a_far_one_is_told() {
         stream.read_exact(&mut answer).unwrap();
         rmp_serde::from_slice::<serde_json::Value>(&answer).unwrap()
     };
+
     assert_eq!(greet(2, 1)["Hello"]["connection"], 77);
     let told = greet(9, 8)["Refused"]["reason"]
         .as_str()
@@ -460,7 +479,8 @@ fn a_message_does_not_wait_for_the_next_tick() {
     let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &["a"]));
     both_up(&mut a, &mut b);
     a.tell("ping b 200");
-    // Ticks come every 100 ms. Waiting for them would delay every round trip, and a busy machine delays only some.
+    // Ticks come every 100 ms. Waiting for them would delay every round trip, and a busy machine
+    // delays only some.
     let fastest_us = a.next("pinged")["fastest_us"].as_u64().unwrap();
     assert!(fastest_us < 50_000, "{fastest_us} µs");
 }
@@ -480,6 +500,7 @@ fn several_nodes_do_not_share_an_embedded_store() {
         .arg(folder.path().join("data"))
         .output()
         .unwrap();
+
     assert!(!output.status.success());
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(

@@ -1,4 +1,5 @@
-//! Nodes that speak over Redis where they do not reach each other, or by nothing else. The servers are real.
+//! Nodes that speak over Redis where they do not reach each other, or by nothing else. The servers
+//! are real.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -13,7 +14,8 @@ use muster_tests::links::{LinkNode, Links, both_up, until};
 use muster_tests::redis::Server;
 
 const SECRET: &str = "MUSTER_CLUSTER_SECRET=0123456789abcdef0123456789abcdef";
-/// For tests in which a link or Redis falls silent. A busy machine can only make a node change its transport sooner.
+/// For tests in which a link or Redis falls silent. A busy machine can only make a node change its
+/// transport sooner.
 const SUSPECT_SOON: &str = "cluster.suspect_after_ms=900";
 /// How old a connection to Redis must be before its count of subscribers is trusted.
 const STEADY_MS: u64 = 10_000;
@@ -39,6 +41,7 @@ fn only_redis(links: &Links, name: &str, url: &str) -> LinkNode {
 fn pair(links: &Links, url: &str) -> (LinkNode, LinkNode, Gate) {
     let gate = Gate::new(links.port("b"));
     let listen = |name| format!("cluster.listen=127.0.0.1:{}", links.port(name));
+
     // They are told of no way around it.
     let advertise = |port: u16| format!("cluster.advertise=127.0.0.1:{port}");
     let b = start(
@@ -47,6 +50,7 @@ fn pair(links: &Links, url: &str) -> (LinkNode, LinkNode, Gate) {
         url,
         &[listen("b"), advertise(gate.port), SUSPECT_SOON.to_owned()],
     );
+
     let peers = format!("cluster.peers=[\"127.0.0.1:{}\"]", gate.port);
     let a = start(
         links,
@@ -142,6 +146,7 @@ fn traffic_goes_over_redis_while_the_direct_link_is_cut_and_back_again() {
         for (node, peer) in [(&mut a, "b"), (&mut b, "a")] {
             wait_for_transport(node, peer, "direct");
         }
+
         let mut send = |a: &mut LinkNode, b: &mut LinkNode| {
             forth.send(a, "b", 500);
             back.send(b, "a", 500);
@@ -149,11 +154,13 @@ fn traffic_goes_over_redis_while_the_direct_link_is_cut_and_back_again() {
         send(&mut a, &mut b);
         gate.set(way);
         send(&mut a, &mut b);
+
         for (node, peer) in [(&mut a, "b"), (&mut b, "a")] {
             wait_for_transport(node, peer, "redis");
         }
         send(&mut a, &mut b);
     }
+
     forth.check(&mut b);
     back.check(&mut a);
     check_unbroken([&mut a, &mut b]);
@@ -226,7 +233,8 @@ fn three_nodes_find_each_other_by_redis_alone() {
     to_b.check(&mut b);
     to_c.check(&mut c);
 
-    // One that leaves is gone at once, one that is killed after its silence, and one that comes again is another.
+    // One that leaves is gone at once, one that is killed after its silence, and one that comes
+    // again is another.
     c.tell("close");
     a.wait_for("down", "c");
     let first = b.status()["nodes"][1]["incarnation"].as_u64().unwrap();
@@ -258,6 +266,7 @@ fn a_node_that_is_killed_is_gone_before_one_that_is_only_silent() {
     c.signal("STOP");
     b.kill();
     a.advance(STEADY_MS);
+
     // Redis knows that b has no subscription any more.
     a.wait_for("down", "b");
     assert_eq!(a.status_of("c").unwrap()["state"], "up");
@@ -266,7 +275,8 @@ fn a_node_that_is_killed_is_gone_before_one_that_is_only_silent() {
     a.wait_for("up", "c");
 }
 
-/// Two servers of one Redis Cluster: what is published at one reaches who listens at the other, and is not counted.
+/// Two servers of one Redis Cluster: what is published at one reaches who listens at the other, and
+/// is not counted.
 fn redis_cluster() -> [Server; 2] {
     let servers = [(); 2].map(|()| {
         let bus = muster_tests::free_port().to_string();
@@ -282,6 +292,7 @@ fn redis_cluster() -> [Server; 2] {
         port.as_bytes(),
         first_bus.as_bytes(),
     ]);
+
     assert_eq!(met, "+OK");
     for (server, from, to) in [(first, "0", "8191"), (second, "8192", "16383")] {
         let taken = server.command(&[b"CLUSTER", b"ADDSLOTSRANGE", from.as_bytes(), to.as_bytes()]);
@@ -300,6 +311,7 @@ fn a_node_that_is_silent_for_a_moment_is_not_gone_because_one_server_of_a_cluste
     a.wait_for("up", "b");
     b.signal("STOP");
     a.advance(STEADY_MS);
+
     // A frame of b may have been under way.
     wait_for_unheard_heartbeats(&mut a);
     a.advance(UNSUBSCRIBED_MS);
@@ -326,6 +338,7 @@ fn what_redis_loses_is_sent_again() {
         forth.send(&mut a, "b", 100);
         forth.check(&mut b);
     }
+
     wait_for_redis(&mut a, true);
     redis.stop();
     forth.send(&mut a, "b", 100);
@@ -343,6 +356,7 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
     let mut a = only_redis(&links, "a", &redis.url());
     let mut b = only_redis(&links, "b", &redis.url());
     both_up(&mut a, &mut b);
+
     let mut forth = Numbers::default();
     // Large, so that the envelope picked below exists however they are split.
     forth.send_sized(&mut a, "b", 10, 2_000);
@@ -352,6 +366,7 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
             channel.starts_with("muster:muster:b#") && envelope.len() > 1_000
         })
         .unwrap();
+
     let to_a = std::iter::repeat_with(|| listener.next().0)
         .find(|channel| channel.starts_with("muster:muster:a#"))
         .unwrap();
@@ -359,12 +374,14 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
         !envelope.windows(5).any(|part| part == b"xxxxx"),
         "Redis does not see what is said"
     );
+
     let refused = |node: &mut LinkNode, reason: &str| {
         metric(
             node,
             &format!("muster_cluster_redis_refused_total{{reason=\"{reason}\"}}"),
         )
     };
+
     // Again; changed; to another node; to all; and what is no envelope.
     let mut changed = envelope.clone();
     *changed.last_mut().unwrap() ^= 1;
@@ -377,6 +394,7 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
     forth = Numbers::default();
     forth.send(&mut a, "b", 10);
     forth.check(&mut b);
+
     // Behind the envelopes that were published to a.
     let mut back = Numbers::default();
     back.send(&mut b, "a", 1);
@@ -385,6 +403,7 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
         [refused(&mut b, "repeated"), refused(&mut b, "malformed")],
         [1, 1]
     );
+
     assert_eq!(
         [refused(&mut b, "forged"), refused(&mut a, "forged")],
         [3, 2]
@@ -406,12 +425,14 @@ fn a_publication_larger_than_any_message_is_not_read_and_the_node_reconnects() {
     .map(str::to_owned);
     let [mut a, mut b] = ["a", "b"].map(|name| start(&links, name, &redis.url(), &settings));
     both_up(&mut a, &mut b);
+
     let to_b = format!(
         "muster:muster:{}",
         b.next("started")["node"].as_str().unwrap()
     );
     let before = b.peak_memory();
     assert_eq!(redis.publish(&to_b, &vec![1; 30_000_000]), 1);
+
     let mut forth = Numbers::default();
     forth.send(&mut a, "b", 10);
     forth.check(&mut b);
@@ -436,16 +457,19 @@ fn a_node_of_another_secret_or_cluster_is_not_heard() {
         ]
         .map(str::to_owned)
     };
+
     let other = "MUSTER_CLUSTER_SECRET=another-secret-of-thirty-two-bytes";
     let mut b = links.start(
         "b",
         &["env", other],
         &settings("b", "cluster.heartbeat_ms=200"),
     );
+
     let mut c = links.start("c", &["env", SECRET], &settings("c", "cluster.name=other"));
     let mut d = only_redis(&links, "d", &redis.url());
     a.wait_for("up", "d");
     d.wait_for("up", "a");
+
     for node in [&mut a, &mut b] {
         until("the other secret is refused", || {
             metric(
@@ -454,6 +478,7 @@ fn a_node_of_another_secret_or_cluster_is_not_heard() {
             ) > 2
         });
     }
+
     until("c has announced itself", || {
         metric(&mut c, "muster_cluster_redis_published_total") > 2
     });
@@ -470,17 +495,20 @@ fn memory_is_bounded_while_redis_takes_nothing() {
     let mut b = only_redis(&links, "b", &redis.url());
     both_up(&mut a, &mut b);
     redis.signal("STOP");
+
     let before = a.peak_memory();
     // 200 MB, three times what may wait.
     for _ in 0..20 {
         a.tell("send b 0 1000 10000");
         a.next("sent");
     }
+
     let grown = a.peak_memory() - before;
     assert!(grown < 80_000_000, "{grown} bytes");
     redis.signal("CONT");
     wait_for_redis(&mut a, true);
     wait_for_redis(&mut b, true);
+
     // The session is reset, which may drop the first of these.
     until("messages come again", || {
         a.tell("send b 7 1 10");
@@ -496,15 +524,18 @@ fn a_password_is_needed_used_and_never_shown() {
     let mut a = only_redis(&links, "a", &url);
     let mut b = only_redis(&links, "b", &url);
     both_up(&mut a, &mut b);
+
     let wrong = format!("redis://:hush-hash@127.0.0.1:{}", redis.port);
     let mut c = only_redis(&links, "c", &wrong);
     c.next("started");
     let has_tried =
         |status: &serde_json::Value| status["fallback"]["problem"] != "not connected yet";
+
     // It cannot know whether it is alone.
     until("c has failed and is isolated", || {
         has_tried(&c.status()) && c.status()["isolated"] == true
     });
+
     for node in [&mut a, &mut b, &mut c] {
         let shown = format!("{}{}", node.status(), node.log());
         assert!(!shown.contains("hush"), "{shown}");
@@ -543,12 +574,14 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
             ])
             .output()
             .expect("this test needs openssl");
+
         assert!(
             made.status.success(),
             "{}",
             String::from_utf8_lossy(&made.stderr)
         );
     };
+
     certificate("redis");
     certificate("other");
     let port = muster_tests::free_port().to_string();
@@ -564,6 +597,7 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
         "--tls-auth-clients",
         "no",
     ];
+
     let _redis = Server::start_with(&tls);
     let links = Links::new();
     let url = format!("rediss://localhost:{port}");
@@ -574,6 +608,7 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
         ];
         start(&links, name, &url, &settings)
     };
+
     let mut a = node("a", "redis.pem");
     let mut b = node("b", "redis.pem");
     let mut c = node("c", "other.pem");
@@ -612,6 +647,7 @@ fn a_bad_secret_or_url_is_refused_by_name_without_the_password() {
             "cluster.redis_ca",
         ),
     ];
+
     for (wrapper, url, expected) in cases {
         let settings = [
             "cluster.transport=redis",

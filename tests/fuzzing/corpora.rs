@@ -1,5 +1,6 @@
-//! Every input of the fuzzer's corpora holds, in the ordinary tests too: what was written by hand, what the fuzzer kept
-//! because it reached new code, and what once broke something. And some bytes around them, at random.
+//! Every input of the fuzzer's corpora holds, in the ordinary tests too: what was written by hand,
+//! what the fuzzer kept because it reached new code, and what once broke something. And some bytes
+//! around them, at random.
 #![allow(clippy::disallowed_methods, reason = "tests read the environment")]
 #![allow(
     clippy::unwrap_used,
@@ -38,6 +39,7 @@ fn corpora_hold() {
             }
         }
     }
+
     assert!(
         broken.is_empty(),
         "inputs that break what must hold: {broken:?}"
@@ -54,6 +56,7 @@ fn corpora_are_there_and_small() {
             "{target}: {} inputs, {bytes} bytes",
             inputs.len()
         );
+
         // What the fuzzer keeps is named by a hash: something must have been thought of as well.
         let by_hand = inputs
             .iter()
@@ -67,7 +70,8 @@ fn corpora_are_there_and_small() {
     }
 }
 
-/// A target is in the list, has a binary and a corpus, and there is none of these without the others.
+/// A target is in the list, has a binary and a corpus, and there is none of these without the
+/// others.
 #[test]
 fn corpora_binaries_and_targets_are_the_same() {
     let targets: BTreeSet<String> = TARGETS.iter().map(|(name, _)| (*name).to_owned()).collect();
@@ -77,6 +81,7 @@ fn corpora_binaries_and_targets_are_the_same() {
         .skip(1)
         .map(|section| section.split('"').nth(1).unwrap().to_owned())
         .collect();
+
     let files = std::fs::read_dir(root().join("tests/fuzz/corpus")).unwrap();
     let files: BTreeSet<String> = files
         .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
@@ -89,6 +94,7 @@ fn corpora_binaries_and_targets_are_the_same() {
             .map(|target| format!("{target}.txt"))
             .collect::<BTreeSet<_>>()
     );
+
     for target in &targets {
         let binary = root().join(format!("tests/fuzz/fuzz_targets/{target}.rs"));
         let text = std::fs::read_to_string(binary).unwrap();
@@ -106,6 +112,7 @@ fn corpora_hold_with_random_changes() {
         .ok()
         .and_then(|cases| cases.parse().ok())
         .unwrap_or(CASES);
+
     for (target, run) in TARGETS {
         let inputs: Vec<Vec<u8>> = corpus(target).into_iter().map(|(_, bytes)| bytes).collect();
         let input = (
@@ -115,6 +122,7 @@ fn corpora_hold_with_random_changes() {
             prop::collection::vec(any::<u8>(), 0..8),
             prop::collection::vec(any::<u8>(), 0..64),
         );
+
         let config = ProptestConfig {
             cases,
             failure_persistence: None,

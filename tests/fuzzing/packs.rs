@@ -1,4 +1,5 @@
-//! Reads a pack, the file that holds one target's corpus. tests/fuzz/README.md describes the format.
+//! Reads a pack, the file that holds one target's corpus. tests/fuzz/README.md describes the
+//! format.
 
 use std::path::Path;
 
@@ -34,12 +35,14 @@ fn corpora_keep_every_byte_when_the_script_packs_and_unpacks_them() {
         ("spaces_and_escapes".to_owned(), b" %41 \\n\r\n ".to_vec()),
         ("zero".to_owned(), b"0".to_vec()),
     ];
+
     let home = tempfile::tempdir().unwrap();
     let [before, pack, after] = ["before", "pack", "after"].map(|name| home.path().join(name));
     std::fs::create_dir(&before).unwrap();
     for (name, bytes) in &inputs {
         std::fs::write(before.join(name), bytes).unwrap();
     }
+
     let status = std::process::Command::new("bash")
         .args([
             "-ec",
@@ -51,6 +54,7 @@ fn corpora_keep_every_byte_when_the_script_packs_and_unpacks_them() {
         .unwrap();
     assert!(status.success());
     assert_eq!(read(&pack), inputs);
+
     for (name, bytes) in inputs {
         assert_eq!(std::fs::read(after.join(name)).unwrap(), bytes);
     }

@@ -1,5 +1,6 @@
-//! Slow and hostile clients: what each can make a node hold is bounded, an innocent client beside them is served, and
-//! memory comes back. Each test prints its figure (`cargo nextest run --workspace --test hostile --success-output immediate`).
+//! Slow and hostile clients: what each can make a node hold is bounded, an innocent client beside
+//! them is served, and memory comes back. Each test prints its figure (`cargo nextest run
+//! --workspace --test hostile --success-output immediate`).
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -46,6 +47,7 @@ async fn half_open_handshakes_cost_their_head_and_time_out() {
         &["limits.handshake_timeout_ms=2000"],
     )
     .await;
+
     let each = bytes(limits().http_head_bytes_max) + SOCKET_BYTES;
     let long = format!(
         "GET / HTTP/1.1\r\nHost: test\r\nX-Long: {}",
@@ -65,6 +67,7 @@ async fn half_open_handshakes_cost_their_head_and_time_out() {
             }
         })
         .await;
+
     // Whoever asks is the only one.
     until(&siege.node, "muster_connections", 1).await;
 }
@@ -87,12 +90,14 @@ async fn an_announced_length_reserves_no_memory() {
                     socket.send(&frame(true, TEXT, announced, b"0123456789"));
                 }
             }
+
             open
         })
         .await;
 }
 
-/// A message that does not come to its end costs what has come of it, in a buffer that may have doubled.
+/// A message that does not come to its end costs what has come of it, in a buffer that may have
+/// doubled.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unfinished_message_costs_at_most_twice_its_bytes() {
     let count = sized(16, 40);
@@ -103,12 +108,14 @@ async fn an_unfinished_message_costs_at_most_twice_its_bytes() {
         &[&format!("limits.message_bytes_max={most}")],
     )
     .await;
+
     let whole = frame(true, TEXT, most, &vec![b'x'; most - 1]);
     let piece = vec![b'x'; most / fragments];
     let mut pieces = frame(false, TEXT, piece.len(), &piece);
     for _ in 2..fragments {
         pieces.extend(frame(false, CONTINUATION, piece.len(), &piece));
     }
+
     siege
         .attack(
             count * (2 * bytes(most) + SOCKET_BYTES) + NODE_BYTES,
@@ -123,7 +130,8 @@ async fn an_unfinished_message_costs_at_most_twice_its_bytes() {
         .await;
 }
 
-/// Fragments are counted, so that a message of nothing is no endless work; control frames between them neither.
+/// Fragments are counted, so that a message of nothing is no endless work; control frames between
+/// them neither.
 #[tokio::test(flavor = "multi_thread")]
 async fn too_many_fragments_close_the_socket() {
     let count = sized(40, 200);
@@ -136,6 +144,7 @@ async fn too_many_fragments_close_the_socket() {
             flood.extend(frame(true, PING, 125, &[b'p'; 125]));
         }
     }
+
     siege
         .attack(count * SOCKET_BYTES + NODE_BYTES, |siege| {
             let mut open = siege.sockets(count);
@@ -150,7 +159,8 @@ async fn too_many_fragments_close_the_socket() {
         .await;
 }
 
-/// Topics that do not exist leave nothing behind, and of those that do a socket joins a bounded number.
+/// Topics that do not exist leave nothing behind, and of those that do a socket joins a bounded
+/// number.
 #[tokio::test(flavor = "multi_thread")]
 async fn joins_are_bounded_and_invented_topics_leave_nothing() {
     const SOCKETS: u64 = 5;
@@ -162,6 +172,7 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
     for _ in 0..most + 10 {
         tasks.push(siege.agent.task_for(&provider).await);
     }
+
     let metrics_bytes = async || {
         siege
             .node
@@ -172,6 +183,7 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
             .1
             .len()
     };
+
     let before = metrics_bytes().await;
     // A join is an actor and its mailbox; a stream is one for all who read it.
     let joins = SOCKETS * bytes(most) * 32 * KIB + bytes(most) * 64 * KIB;
@@ -186,11 +198,13 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
                     let answer = socket.join(&format!("task_stream:{task}"), "{}");
                     refused += usize::from(answer[4]["status"] == "error");
                 }
+
                 assert_eq!(
                     refused,
                     tasks.len() - most,
                     "so many joins of one socket, and no more"
                 );
+
                 for n in 0..invented {
                     let kinds = ["task_stream", "agent", "room", "hirer"];
                     let topic = format!(
@@ -199,6 +213,7 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
                         run.get(),
                         "t".repeat(180)
                     );
+
                     socket.send(&text(&format!(r#"["x","x","{topic}","phx_join",{{}}]"#)));
                     if n % 100 == 99 {
                         for _ in 0..100 {
@@ -207,9 +222,11 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
                     }
                 }
             }
+
             open
         })
         .await;
+
     let grown = metrics_bytes().await - before;
     assert!(
         bytes(grown) < 4 * KIB,
@@ -227,8 +244,11 @@ async fn a_socket_that_reads_no_replies_is_no_longer_read() {
         "r".repeat(200)
     ));
     let burst = beat.repeat(200);
-    // What waits for the peer, and what came of it behind that; replies of one reading may overlap the bound.
+
+    // What waits for the peer, and what came of it behind that; replies of one reading may overlap
+    // the bound.
     let owed = limits().outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES;
+
     // Small replies wait each in a buffer of its own.
     let each = 2 * bytes(owed) + 256 * KIB + SOCKET_BYTES;
     siege
@@ -269,8 +289,10 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
                 .unwrap();
         }
     };
+
     // More than kernels hold for a connection, and than memory keeps of a stream.
     emit(CHUNKS).await;
+
     // All of the store's readers have their caches by then.
     let read = async |first: usize| {
         // Ten answers of 240 KB each.
@@ -287,6 +309,7 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
                 .unwrap();
         }
     };
+
     tokio::join!(
         read(0),
         read(15),
@@ -297,9 +320,10 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
         read(90),
         read(105)
     );
+
     let limits = limits();
-    // A write may overlap the bound by as much as is read at a time, while as much comes from the store, as it was stored
-    // and as it is sent; the stream keeps its own part once.
+    // A write may overlap the bound by as much as is read at a time, while as much comes from the
+    // store, as it was stored and as it is sent; the stream keeps its own part once.
     let each = bytes(limits.reader_lag_bytes_max + 3 * limits.stream_read_bytes_max) + SOCKET_BYTES;
     let bound = count * each + 2 * bytes(limits.stream_buffer_bytes_max) + NODE_BYTES;
     let topic = format!("task_stream:{task}");
@@ -311,6 +335,7 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
                 let joined = socket.join(&topic, r#"{"after_seq":0}"#);
                 assert_eq!(joined[4]["status"], "ok", "{joined}");
             }
+
             let delivered =
                 siege.settled_above("muster_chunks_delivered_total", before + count) - before;
             assert!(
@@ -333,8 +358,10 @@ async fn a_flood_of_pushes_holds_only_what_may_be_in_flight() {
         "x".repeat(2_000)
     );
     let burst = text(&push).repeat(100);
+
     // Of 200 KB each: more than a socket is allowed to hold.
     let rounds = usize::try_from(sized(40, 200)).unwrap();
+
     // Messages in work, with what each carries, beside a full queue of answers.
     let work = bytes(limits().requests_in_flight_per_socket_max * (push.len() + 4_096));
     let owed = 2 * bytes(limits().outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES);
@@ -346,6 +373,7 @@ async fn a_flood_of_pushes_holds_only_what_may_be_in_flight() {
                 socket.send(&text(&format!(r#"["1","1","{topic}","phx_join",{{}}]"#)));
                 open.push(socket);
             }
+
             // Each as fast as it can, and reading what it is told only at the end.
             let pouring: Vec<_> = open
                 .into_iter()
@@ -359,6 +387,7 @@ async fn a_flood_of_pushes_holds_only_what_may_be_in_flight() {
                     })
                 })
                 .collect();
+
             pouring
                 .into_iter()
                 .map(|thread| thread.join().unwrap())
@@ -409,11 +438,13 @@ impl Sessions {
                 .split("\"token\":\"")
                 .nth(1)
                 .and_then(|rest| rest.split('"').next());
+
             (
                 connection,
                 format!("{path}&token={}", token.expect("a token")),
             )
         };
+
         Self {
             sessions: (0..count).map(open).collect(),
         }
@@ -474,6 +505,7 @@ async fn polling_sessions_that_are_left_end_and_leave_nothing() {
         &["limits.longpoll_window_ms=200"],
     )
     .await;
+
     // The connections close, and no message ends their sessions.
     siege
         .attack(SESSIONS * SOCKET_BYTES + NODE_BYTES, |siege| {
@@ -492,6 +524,7 @@ async fn http_clients_that_read_no_answers_are_cut_off() {
         &["limits.reader_stall_timeout_ms=1000"],
     )
     .await;
+
     let ask =
         b"POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: test\r\nContent-Length: 0\r\n\r\n"
             .repeat(2_000);
@@ -504,10 +537,12 @@ async fn http_clients_that_read_no_answers_are_cut_off() {
             deaf
         })
         .await;
+
     let mut deaf = siege.deaf_connections(count);
     for connection in &mut deaf {
         connection.pour(&ask, 50, CLOGGED);
     }
+
     // The one that asks for the metrics is left.
     until(&siege.node, "muster_connections", 1).await;
 }
@@ -518,6 +553,7 @@ async fn only_a_few_large_bodies_are_read_at_once() {
     const COUNT: u64 = 64;
     const READ_AT_ONCE: u64 = 8;
     let most = 1 << 20;
+
     // One tenant has half of them.
     let setting = format!("limits.http_large_bodies_max={}", 2 * READ_AT_ONCE);
     let settings = [
@@ -530,6 +566,7 @@ async fn only_a_few_large_bodies_are_read_at_once() {
          Content-Length: {most}\r\n\r\n",
         siege.agent.key
     );
+
     let body = vec![b' '; most - 1];
     siege
         .attack(
@@ -560,6 +597,7 @@ async fn all_clients_rejoin_after_a_restart_within_bounded_memory() {
         }
         open
     };
+
     let before = join_all(&siege);
     let held = allocated(siege.node.pid());
     siege.node.kill();
@@ -576,6 +614,7 @@ async fn all_clients_rejoin_after_a_restart_within_bounded_memory() {
         (fresh + grown) / KIB,
         held / KIB
     );
+
     assert!(grown <= bound, "grew by {grown}, bound {bound}");
     assert_eq!(
         metric(&siege.node, "muster_joins").await,

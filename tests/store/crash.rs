@@ -1,4 +1,5 @@
-//! `kill -9` in the middle of up to 2,000 chunks a second: fifty times over in `scripts/chaos full-size`.
+//! `kill -9` in the middle of up to 2,000 chunks a second: fifty times over in
+//! `scripts/chaos full-size`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -23,7 +24,8 @@ const PRODUCERS: usize = 4;
 const STREAMS_PER_PRODUCER: usize = 5;
 /// Chunks of one stream a second: with 20 streams, 2,000 a second.
 const RATE: u64 = 100;
-/// Unacknowledged chunks of one stream at which its producer waits, so that a slow node gets no endless backlog.
+/// Unacknowledged chunks of one stream at which its producer waits, so that a slow node gets no
+/// endless backlog.
 const WAITING_MAX: usize = 20;
 /// What must have been acknowledged before a kill, in chunks: less would be no load.
 const ACKNOWLEDGED_MIN: u64 = 250;
@@ -78,6 +80,7 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
         ));
         producers.push((provider, Arc::new(tasks), books));
     }
+
     let acknowledged = Arc::new(AtomicU64::new(0));
     let mut checked = vec![vec![0; STREAMS_PER_PRODUCER]; PRODUCERS];
     for round in 0..rounds {
@@ -93,33 +96,40 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
             );
             running.push(tokio::spawn(produce));
         }
+
         let begun = Instant::now();
         let before = acknowledged.load(Ordering::Relaxed);
         while acknowledged.load(Ordering::Relaxed) - before < ACKNOWLEDGED_MIN {
             assert!(begun.elapsed() < PATIENCE, "round {round}: this is no load");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+
         // Not always at the same point of a commit.
         tokio::time::sleep(Duration::from_millis(round * 67 % 300)).await;
         node.kill();
         stop.store(true, Ordering::Relaxed);
+
         for producer in running {
             producer.await.unwrap();
         }
+
         node.launch().await;
         for ((provider, tasks, books), checked) in producers.iter().zip(&mut checked) {
             check(provider, tasks, books, checked).await;
         }
     }
+
     for (provider, tasks, books) in &producers {
         check(provider, tasks, books, &mut [0; STREAMS_PER_PRODUCER]).await;
     }
+
     let total = acknowledged.load(Ordering::Relaxed);
     assert!(!node.log().contains("\"panic\""), "{}", node.log());
     total
 }
 
-/// Emits at its rate until the node is gone: first what the last life left unacknowledged, in order, with its keys.
+/// Emits at its rate until the node is gone: first what the last life left unacknowledged, in
+/// order, with its keys.
 async fn produce(
     provider: Arc<Agent>,
     tasks: Arc<Vec<String>>,
@@ -131,6 +141,7 @@ async fn produce(
     let Ok(channel) = Join::open(&provider.client, "/socket/agent", &topic).await else {
         return;
     };
+
     let channel = Arc::new(channel);
     let mut emitting = Vec::new();
     for (index, task) in tasks.iter().enumerate() {
@@ -139,6 +150,7 @@ async fn produce(
             emitting.push(emit(&channel, task, &books, index, number, &acknowledged));
         }
     }
+
     let mut timer = tokio::time::interval(Duration::from_millis(1_000 / RATE));
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !stop.load(Ordering::Relaxed) {
@@ -157,6 +169,7 @@ async fn produce(
             emitting.push(emit(&channel, task, &books, index, number, &acknowledged));
         }
     }
+
     for emit in emitting {
         emit.await.unwrap();
     }
@@ -200,6 +213,7 @@ async fn check(provider: &Agent, tasks: &[String], books: &Books, checked: &mut 
             assert!(contents.insert(number), "chunk {number} is there twice");
             by_seq.insert(place, number);
         }
+
         let last = after + chunks.len() as u64;
         let book = &books.lock()[index];
         for (number, seq) in book.acknowledged.iter().filter(|(_, seq)| **seq > after) {
@@ -209,6 +223,7 @@ async fn check(provider: &Agent, tasks: &[String], books: &Books, checked: &mut 
             );
             assert_eq!(by_seq.get(seq), Some(number), "seq {seq} is another chunk");
         }
+
         checked[index] = last;
     }
 }

@@ -1,4 +1,5 @@
-//! The compiler forbids dependency cycles between crates. This forbids them between the modules of a crate.
+//! The compiler forbids dependency cycles between crates. This forbids them between the modules of
+//! a crate.
 //!
 //! Only siblings are compared, so a module and its own submodules may use each other.
 
@@ -26,7 +27,8 @@ const LAYERS: [(&str, &[&str]); 4] = [
 /// A path from the root of its crate.
 type Path = Vec<String>;
 
-/// Expands the path or `use` tree at the start of `text` into `paths`, and returns the text after it.
+/// Expands the path or `use` tree at the start of `text` into `paths`, and returns the text after
+/// it.
 fn expand<'a>(mut prefix: Path, text: &'a str, paths: &mut Vec<Path>) -> &'a str {
     let text = text.trim_start();
     if let Some(mut rest) = text.strip_prefix('{') {
@@ -39,6 +41,7 @@ fn expand<'a>(mut prefix: Path, text: &'a str, paths: &mut Vec<Path>) -> &'a str
             rest = after;
         }
     }
+
     let (word, rest) = text.split_at(
         text.find(|c: char| !c.is_alphanumeric() && c != '_')
             .unwrap(),
@@ -49,9 +52,11 @@ fn expand<'a>(mut prefix: Path, text: &'a str, paths: &mut Vec<Path>) -> &'a str
         "self" | "" => {}
         name => prefix.push(name.to_owned()),
     }
+
     if let Some(rest) = rest.strip_prefix("::") {
         return expand(prefix, rest, paths);
     }
+
     paths.push(prefix);
     rest
 }
@@ -71,10 +76,12 @@ fn paths_named(module: &Path, text: &str) -> Vec<Path> {
     {
         rest = expand(module.clone(), &rest[at..], &mut paths);
     }
+
     paths
 }
 
-/// Each pair of sibling modules of which the first uses the second. File names are relative to the crate's sources.
+/// Each pair of sibling modules of which the first uses the second. File names are relative to the
+/// crate's sources.
 fn dependencies<'a>(
     sources: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> BTreeSet<(Path, Path)> {
@@ -92,12 +99,14 @@ fn dependencies<'a>(
                 .map(|path| (module.clone(), path)),
         );
     }
+
     // A module may reach a sibling's item through an export of their parent.
     let exports: BTreeMap<Path, &Path> = uses
         .iter()
         .filter(|(module, path)| path.len() > module.len() + 1 && path.starts_with(module))
         .map(|(module, path)| ([module, &path[path.len() - 1..]].concat(), path))
         .collect();
+
     let siblings = |(module, path): &(Path, Path)| {
         let path = exports.get(path).copied().unwrap_or(path);
         let depth = module
@@ -136,6 +145,7 @@ fn cycles(
         }
         seen.contains(goal)
     };
+
     let in_cycles = edges.iter().filter(|(from, to)| reaches(to, from));
     in_cycles
         .map(|(from, to)| format!("{} uses {}", from.join("::"), to.join("::")))
@@ -163,6 +173,7 @@ fn the_task_code_has_no_cycle_at_any_depth() {
                 .join(subject);
             assert!(path.is_dir(), "{} is missing", path.display());
         }
+
         let is_task_code = |module: &Path| {
             module
                 .get(parent.len())
@@ -172,6 +183,7 @@ fn the_task_code_has_no_cycle_at_any_depth() {
         let found = cycles(&dependencies_of(folder), is_task_code);
         problems.extend(found.iter().map(|cycle| format!("{folder}: {cycle}")));
     }
+
     none("cycles", &problems);
 }
 
@@ -185,6 +197,7 @@ fn a_cycle_is_found_however_its_paths_are_written() {
         ("d/x.rs", "use super::{a, Y};"),
         ("d/y/z.rs", "use super::super::x::*;"),
     ];
+
     let expected = [
         "a uses b",
         "b uses c",

@@ -1,4 +1,5 @@
-//! The house rules that no compiler checks: sizes, layers, leftovers, and documents that follow the code.
+//! The house rules that no compiler checks: sizes, layers, leftovers, and documents that follow the
+//! code.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -52,13 +53,16 @@ fn files(folders: &[&str], endings: &[&str]) -> Vec<(String, String)> {
                         .map(|entry| entry.unwrap().path()),
                 );
             }
+
             continue;
         }
+
         let relative = path.strip_prefix(&root).unwrap().display().to_string();
         if endings.iter().any(|ending| relative.ends_with(ending)) {
             found.push((relative, std::fs::read_to_string(&path).unwrap_or_default()));
         }
     }
+
     found.sort();
     assert!(!found.is_empty());
     found
@@ -99,6 +103,7 @@ fn files_are_of_readable_size_and_say_what_they_are() {
             problems.push(format!("{path} does not begin with what it is"));
         }
     }
+
     none("files", &problems);
 }
 
@@ -111,6 +116,7 @@ fn time_is_an_argument() {
         "Timestamp::now",
         "Zoned::now",
     ];
+
     let mut problems = Vec::new();
     for (path, text) in sources() {
         let reads = clocks
@@ -121,6 +127,7 @@ fn time_is_an_argument() {
             problems.push(format!("{path} reads a clock"));
         }
     }
+
     none("clocks", &problems);
 }
 
@@ -139,6 +146,7 @@ fn nothing_is_left_over() {
     .iter()
     .map(|(a, b)| format!("{a}{b}"))
     .collect();
+
     let mut problems = Vec::new();
     for (path, text) in files(
         &[
@@ -155,6 +163,7 @@ fn nothing_is_left_over() {
             }
         }
     }
+
     none("leftovers", &problems);
 }
 
@@ -171,6 +180,7 @@ fn cargo_tree(arguments: &[&str]) -> BTreeSet<String> {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     let text = String::from_utf8(output.stdout).unwrap();
     text.lines()
         .map(|line| line.trim_end_matches("(*)").trim().to_owned())
@@ -242,6 +252,7 @@ fn layers_know_only_what_is_below_them() {
             vec!["rmcp", "muster-store", "muster-cluster"],
         ),
     ];
+
     let mut problems = Vec::new();
     for (package, forbidden) in below {
         let known = dependencies(package);
@@ -252,6 +263,7 @@ fn layers_know_only_what_is_below_them() {
                 .map(|name| format!("{package} knows {name}")),
         );
     }
+
     none("layers", &problems);
 }
 
@@ -285,6 +297,7 @@ fn protocol_libraries_stay_in_their_folders() {
             ],
         ),
     ];
+
     let mut problems = Vec::new();
     for (path, text) in files(&["node/src"], &[".rs"]) {
         for (library, folders) in homes {
@@ -297,6 +310,7 @@ fn protocol_libraries_stay_in_their_folders() {
             }
         }
     }
+
     none("libraries", &problems);
 }
 
@@ -324,11 +338,13 @@ fn the_project_stands_alone() {
     .iter()
     .map(|(a, b)| format!("{a}{b}"))
     .collect();
+
     let mut problems = Vec::new();
     let endings = [
         ".rs", ".mjs", ".md", ".toml", ".sql", ".json", ".yaml", ".yml", "test", "run", "bench",
         "chaos", "fuzz",
     ];
+
     for (path, text) in files(&["."], &endings) {
         if path.ends_with("package-lock.json") {
             continue;
@@ -339,6 +355,7 @@ fn the_project_stands_alone() {
             }
         }
     }
+
     none("what lies outside", &problems);
 }
 
@@ -352,7 +369,8 @@ fn blocks_of_code_are_closed_and_links_lead_somewhere() {
         for (number, line) in text.lines().enumerate() {
             let line = line.trim_start();
             let Some(after) = line.strip_prefix("```") else {
-                // Text that begins a paragraph or heading inside of a block is one that was meant to stand behind it.
+                // Text that begins a paragraph or heading inside of a block is one that was meant
+                // to stand behind it.
                 if let (Some(at), true) = (opened, line.starts_with("## ")) {
                     problems.push(format!(
                         "{path}:{}: a heading inside the block of line {at}",
@@ -361,6 +379,7 @@ fn blocks_of_code_are_closed_and_links_lead_somewhere() {
                 }
                 continue;
             };
+
             match opened {
                 None => opened = Some(number + 1),
                 Some(_) if after.trim().is_empty() => opened = None,
@@ -370,6 +389,7 @@ fn blocks_of_code_are_closed_and_links_lead_somewhere() {
                 )),
             }
         }
+
         problems.extend(opened.map(|at| format!("{path}:{at}: the block is not closed")));
         let folder = root.join(&path).parent().unwrap().to_owned();
         for link in text
@@ -386,6 +406,7 @@ fn blocks_of_code_are_closed_and_links_lead_somewhere() {
             }
         }
     }
+
     none("documents", &problems);
 }
 
@@ -399,6 +420,7 @@ fn every_type_has_a_schema_name_of_its_own() {
             if !(line.starts_with("#[derive(") && line.contains("ToSchema")) {
                 continue;
             }
+
             let after = lines[at..].iter();
             let declared = after
                 .clone()
@@ -418,6 +440,7 @@ fn every_type_has_a_schema_name_of_its_own() {
             names.entry(name.to_owned()).or_default().push(path.clone());
         }
     }
+
     assert!(names.len() > 100, "{}", names.len());
     let twice = names.iter().filter(|(_, paths)| paths.len() > 1);
     let problems: Vec<String> = twice

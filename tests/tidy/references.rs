@@ -49,6 +49,7 @@ fn words_that(is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
             .into_iter()
             .filter(|(path, _)| !path.contains('.')),
     );
+
     let mut found = Vec::new();
     for (path, text) in texts
         .iter()
@@ -62,6 +63,7 @@ fn words_that(is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
             found.extend(words.map(|word| format!("{path}:{}: {word}", number + 1)));
         }
     }
+
     found
 }
 
@@ -76,6 +78,7 @@ fn every_file_that_is_cited_exists() {
         {
             return false;
         }
+
         let name = word.trim_start_matches(['.', '/']);
         if name.ends_with(".md") || name.ends_with(".rs") {
             return !known
@@ -84,6 +87,7 @@ fn every_file_that_is_cited_exists() {
         }
         FOLDERS.iter().any(|folder| word.starts_with(folder)) && !root.join(word).exists()
     };
+
     assert!(
         ["design.md", "node/src/gone.rs", "scripts/gone"]
             .into_iter()

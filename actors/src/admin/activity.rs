@@ -52,6 +52,7 @@ impl Admin {
                 .collect(),
             None => vec![everybody()],
         };
+
         let interval = Interval::Minute;
         let from = interval
             .floor(self.core.environment.now())
@@ -67,6 +68,7 @@ impl Admin {
                 })
                 .await?,
         );
+
         Ok((0..MINUTES)
             .map(|minute| {
                 counted

@@ -32,10 +32,12 @@ impl Admin {
             self.core.alerts.forget(FROM_STORE);
             return Ok(());
         }
+
         let began_ms = self.core.environment.monotonic_ms();
         if began_ms < self.watch.lock().next_check_ms {
             return Ok(());
         }
+
         let queues = self.check_queues().await;
         let checked = self.check_quotas().await.and(queues);
         let ended_ms = self.core.environment.monotonic_ms();
@@ -55,6 +57,7 @@ impl Admin {
         } else {
             self.pools(None).await?
         };
+
         let alerts = &self.core.alerts;
         let now_ms = self.core.environment.monotonic_ms();
         let unserved = loads
@@ -67,6 +70,7 @@ impl Admin {
                 .lock()
                 .without_worker
                 .update(unserved, now_ms, alerts.no_worker_ms());
+
         let unserved: HashMap<_, _> = unserved
             .into_iter()
             .map(|queue| (Subject::Queue(queue), Severity::Error))
@@ -92,6 +96,7 @@ impl Admin {
             stuck_before: self.stuck_before(),
             online: Vec::new(),
         };
+
         let mut holding = HashMap::new();
         // The owners with the most bytes come first.
         for row in self
@@ -107,18 +112,21 @@ impl Admin {
             let Some(quota) = self.core.quotas.of(owner.user_id) else {
                 continue;
             };
+
             let subject = Subject::Owner(owner.user_id);
             let is_active = self.core.alerts.is_active(subject.clone(), Kind::Quota);
             if let Some(severity) = alerts::quota(owner.stored_bytes, quota.value, is_active) {
                 holding.insert(subject, severity);
             }
         }
+
         self.core.alerts.replace(Kind::Quota, &holding);
         Ok(())
     }
 
-    /// The whole cluster's load, by normalized capability. Those with open tasks come first, then those of active
-    /// agents, and then the `earlier` ones, so that a gauge falls to zero rather than vanishes.
+    /// The whole cluster's load, by normalized capability. Those with open tasks come first, then
+    /// those of active agents, and then the `earlier` ones, so that a gauge falls to zero rather
+    /// than vanishes.
     pub async fn capability_loads(
         &self,
         earlier: Vec<String>,

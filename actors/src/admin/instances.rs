@@ -29,6 +29,7 @@ impl Admin {
             .instance_state(key.clone())
             .await?
             .and_then(|(_, state)| state);
+
         let timers = self
             .core
             .store

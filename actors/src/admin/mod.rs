@@ -1,4 +1,5 @@
-//! Lists and figures for the console and the admin endpoints, from the store and from the memory of all nodes.
+//! Lists and figures for the console and the admin endpoints, from the store and from the memory of
+//! all nodes.
 //!
 //! Wherever a `user` is optional, none means the operator, who sees everything.
 
@@ -101,6 +102,7 @@ impl Admin {
                     .await?
                     .into_iter()
                     .map(AgentId::from_bytes);
+
                 let total = agents
                     .owned_by(
                         user,
@@ -114,6 +116,7 @@ impl Admin {
                 (total, owned.filter(|agent| online.contains(*agent)).count())
             }
         };
+
         let count = Request::List {
             list: LiveList::Connections,
             filter: Filter::all(user).into(),
@@ -134,7 +137,8 @@ impl Admin {
         Ok(self.survey(Request::Disconnect { id, user }).await?.total > 0)
     }
 
-    /// A search can scan a whole table, so only two queries run at once: one of the operator's and one of a user's.
+    /// A search can scan a whole table, so only two queries run at once: one of the operator's and
+    /// one of a user's.
     async fn lock_queries(&self, user: Option<UserId>) -> MutexGuard<'_, ()> {
         if user.is_some() {
             &self.user_queries
@@ -166,6 +170,7 @@ impl Admin {
             Some("online" | "offline") => self.core.online.ids().into_iter().collect(),
             _ => Vec::new(),
         };
+
         let user = filter.user;
         let query = AdminQuery {
             filter,
@@ -174,6 +179,7 @@ impl Admin {
             now: self.core.environment.now(),
             online,
         };
+
         let Page {
             mut items,
             total,
@@ -184,6 +190,7 @@ impl Admin {
             .flat_map(StoredRow::agents)
             .map(|agent| agent.id)
             .collect();
+
         let names = self.names(ids, user).await?;
         let complete = |mut row: StoredRow| {
             row.agents()
@@ -196,6 +203,7 @@ impl Admin {
             if let StoredRow::Storage(owner) = &mut row {
                 owner.quota_bytes = self.core.quotas.of(owner.user_id).map(|limit| limit.value);
             }
+
             if let StoredRow::Queue(queue) = &mut row
                 && let Some(pool) = pools.get(&normalized(&queue.capability))
             {
@@ -211,12 +219,15 @@ impl Admin {
                 } else {
                     pool.free_slots
                 };
+
                 if queue.version.is_none() {
                     queue.worker_names.clone_from(&pool.names);
                 }
             }
+
             row
         };
+
         Ok(Page {
             items: items.into_iter().map(complete).collect(),
             total,
@@ -238,6 +249,7 @@ impl Admin {
             below: page.after,
             count: page.limit + 1,
         };
+
         let Part { total, mut rows } = self.survey(request).await?;
         let has_more = rows.len() > page.limit;
         rows.truncate(page.limit);
@@ -266,6 +278,7 @@ impl Admin {
             LiveRow::Node(node) => Json::of(&node),
             LiveRow::Pool(pool) => Json::of(&pool),
         });
+
         Ok(Page {
             items: items.collect(),
             total,
@@ -281,6 +294,7 @@ impl Admin {
         if ids.is_empty() {
             return Ok(HashMap::new());
         }
+
         Ok(self
             .core
             .store

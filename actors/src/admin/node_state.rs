@@ -62,6 +62,7 @@ impl Admin {
                             .collect()
                     }
                 };
+
                 Ok(Part {
                     total: rows.len() as u64,
                     rows: highest(rows, *below, *count),
@@ -109,6 +110,7 @@ impl Admin {
             visible.includes_either(agent, user)
                 && (filter.agent.is_none() || filter.agent == agent)
         });
+
         // Describing a connection takes its locks, so without a search only one page is described.
         if filter.text.is_some() {
             all.retain(|listed| {
@@ -116,12 +118,15 @@ impl Admin {
                     .is_some_and(|row| matches(filter, &row))
             });
         }
+
         let total = all.len() as u64;
         let keyed = all
             .into_iter()
             .map(|listed| (*listed.id.as_bytes(), listed))
             .collect();
-        // With some to spare: a page that is short because a connection just closed would look like the last.
+
+        // With some to spare: a page that is short because a connection just closed would look like
+        // the last.
         let rows = highest(keyed, below, 2 * count)
             .into_iter()
             .filter_map(|(key, listed)| {
@@ -129,6 +134,7 @@ impl Admin {
                 row.topics.truncate(TOPICS_SHOWN);
                 Some((key, LiveRow::Connection(row)))
             });
+
         Part {
             total,
             rows: rows.take(count).collect(),
@@ -143,6 +149,7 @@ impl Admin {
             topics,
             queued_bytes,
         } = listed.connection.upgrade()?.describe();
+
         Some(ConnectionRow {
             id: listed.id,
             node: self.core.cluster.me().name.to_string(),
@@ -195,6 +202,7 @@ impl Admin {
                 channel_ids: self.core.alerts.channels_of(&subject, kind),
                 node: (subject == Subject::Node).then(|| self.core.cluster.me().name.to_string()),
             };
+
             if visible.includes_either(agent, row.user_id)
                 && (filter.agent.is_none() || filter.agent == agent)
                 && filter.matches([kind.as_str()])
@@ -205,6 +213,7 @@ impl Admin {
                 ));
             }
         }
+
         rows
     }
 
@@ -237,6 +246,7 @@ fn matches(filter: &Filter, row: &ConnectionRow) -> bool {
         row.user_id.map(|id| *id.as_bytes()),
         row.app_id.map(|id| *id.as_bytes()),
     ];
+
     let texts = [&row.node, &row.protocol]
         .into_iter()
         .chain(&row.name)

@@ -1,5 +1,5 @@
-//! Puts a request to every node and merges the replies. Both travel as ordinary publications, so a node of an older
-//! version is simply not asked. A node that does not reply in time is left out.
+//! Puts a request to every node and merges the replies. Both travel as ordinary publications, so a
+//! node of an older version is simply not asked. A node that does not reply in time is left out.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -68,6 +68,7 @@ impl Listener for TopicListener {
         let Some(admin) = self.0.upgrade() else {
             return;
         };
+
         if event == REQUEST
             && let Ok(Question {
                 number,
@@ -107,6 +108,7 @@ impl Admin {
         if self.core.cluster.is_alone() {
             return;
         }
+
         let pubsub = &self.core.pubsub;
         let listener = Arc::new(TopicListener(Arc::downgrade(self)));
         let requests = pubsub.listen(ALL_NODES, 1, listener.clone()).await;
@@ -132,6 +134,7 @@ impl Admin {
             open.retain(|_, replies| !replies.is_closed());
             open.insert(number, sender);
         }
+
         let topic = if matches!(
             request,
             Request::List {
@@ -143,6 +146,7 @@ impl Admin {
         } else {
             ALL_NODES
         };
+
         let question = Json::of(&Question {
             number,
             reply_to: self.reply_topic(),
@@ -155,6 +159,7 @@ impl Admin {
                 .iter()
                 .any(|member| member.key == *node && !member.suspect)
         });
+
         self.core
             .pubsub
             .publish_elsewhere(topic, REQUEST, &question);

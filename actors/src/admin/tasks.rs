@@ -33,6 +33,7 @@ impl Admin {
             })
             .await?;
         own.retain(|row| row.id == task.id);
+
         let (children, child_count) = self
             .task_rows(Filter {
                 parent: Some(task.id),
@@ -49,6 +50,7 @@ impl Admin {
             })
             .await?
         };
+
         let tasks = &self.core.tasks;
         let inspector = user.map_or(Inspector::Operator, Inspector::User);
         let mut periods = periods(&tasks.access.timeline_for(task.id, roles, inspector).await?);
@@ -62,6 +64,7 @@ impl Admin {
                 user,
             )
             .await?;
+
         let now = self.core.environment.now();
         let explain = |period: Period| {
             let mut worker = period.agent_id.map(AgentRef::from);
@@ -73,6 +76,7 @@ impl Admin {
                 .unwrap_or(now)
                 .ms_since(period.started_at)
                 .max(0);
+
             PeriodRow {
                 duration_ms,
                 worker,
@@ -81,6 +85,7 @@ impl Admin {
                 period,
             }
         };
+
         let answer = Box::pin(self.core.conversations.view_of(task)).await?;
         let (steps, step_count) = tasks
             .steps
@@ -133,11 +138,13 @@ impl Admin {
                     .filter(|task| user.is_none() || task.client_owner == user)
                     .map(|task| task.status);
             }
+
             rows.push(CleanupRow {
                 cleanup,
                 task_status,
             });
         }
+
         Ok(rows)
     }
 
@@ -149,6 +156,7 @@ impl Admin {
         let Some(trigger) = task.trigger() else {
             return Ok(None);
         };
+
         let kind = match trigger.message_id {
             Some(_) => "message",
             None if task.capability == ON_VOTE => "vote",
@@ -175,6 +183,7 @@ impl Admin {
                 },
             )
             .await?;
+
         let rows = page.items.into_iter().filter_map(|row| {
             if let StoredRow::Task(task) = row {
                 Some(*task)

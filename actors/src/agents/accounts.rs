@@ -1,4 +1,5 @@
-//! Users, credentials and stream tickets. Ending a credential here also closes its connections on every node.
+//! Users, credentials and stream tickets. Ending a credential here also closes its connections on
+//! every node.
 
 use std::sync::Arc;
 
@@ -71,8 +72,8 @@ impl Accounts {
         Ok(())
     }
 
-    /// With `derived`, also revokes the credentials that it issued. Returns all that ended, and the connections closed
-    /// on this node.
+    /// With `derived`, also revokes the credentials that it issued. Returns all that ended, and the
+    /// connections closed on this node.
     pub async fn revoke(
         &self,
         owner: Owner,

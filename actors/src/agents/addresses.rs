@@ -1,10 +1,12 @@
-//! A cache of senders and recipients (status, owner, versions, key, blocks), so that accepting a message needs no read.
-//! Entries are invalidated on all nodes by [`crate::agents::notices`] and expire after five seconds regardless.
+//! A cache of senders and recipients (status, owner, versions, key, blocks), so that accepting a
+//! message needs no read. Entries are invalidated on all nodes by [`crate::agents::notices`] and
+//! expire after five seconds regardless.
 //!
-//! Queue sizes are estimated here too, because a counter row would cost another statement per message. A node adds what
-//! it accepts, by count and bytes, in total and per sender, and never subtracts. At a bound it recounts from a covering
-//! index, at most once a second while the queue stays full. Senders below half their share then restart from zero, so a
-//! share can be exceeded by half, plus what other nodes accept meanwhile.
+//! Queue sizes are estimated here too, because a counter row would cost another statement per
+//! message. A node adds what it accepts, by count and bytes, in total and per sender, and never
+//! subtracts. At a bound it recounts from a covering index, at most once a second while the queue
+//! stays full. Senders below half their share then restart from zero, so a share can be exceeded by
+//! half, plus what other nodes accept meanwhile.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -117,6 +119,7 @@ impl Bounds {
             (whole / 100).saturating_mul(limits.mailbox_sender_percent.min(100))
                 + whole % 100 * limits.mailbox_sender_percent.min(100) / 100
         };
+
         Self {
             all,
             each: Load {
@@ -142,11 +145,13 @@ impl Queue {
                     value: bounds.all.bytes,
                 }
             };
+
             Err(full
                 .at(&limit)
                 .with("max", &most.messages)
                 .with("bytes_max", &most.bytes))
         };
+
         if !self.all.takes(bytes, bounds.all) {
             return refused(
                 "the recipient's mailbox is full. Retry after the recipient has acknowledged some messages",
@@ -154,6 +159,7 @@ impl Queue {
                 bounds.all,
             );
         }
+
         let mine = self.senders.get(&from).copied().unwrap_or_default();
         if !mine.takes(bytes, bounds.each) {
             return refused(
@@ -163,11 +169,13 @@ impl Queue {
                 bounds.each,
             );
         }
+
         if mine.messages == 0 && self.senders.len() >= SENDERS_MAX {
             // The next message triggers a recount, which keeps only the heavy senders.
             self.senders.clear();
             self.counted_at_ms = None;
         }
+
         self.all.add(bytes);
         self.senders.entry(from).or_default().add(bytes);
         Ok(())
@@ -225,12 +233,14 @@ impl Addresses {
         {
             return Ok(address.clone());
         }
+
         let changes_before = *self.changes.lock();
         let (record, blocked) = self
             .context
             .store
             .agent_with_blocks(agent, self.context.environment.now())
             .await?;
+
         let queue = before.map(|address| address.queue.clone());
         let address = Arc::new(address(record, blocked, queue, now_ms));
         let changes = self.changes.lock();
@@ -263,7 +273,8 @@ impl Addresses {
         let now_ms = self.context.environment.monotonic_ms();
         let known = {
             let mut queue = address.queue.lock();
-            // Deliveries may have freed room, so a queue that was not full at its last count is recounted at once.
+            // Deliveries may have freed room, so a queue that was not full at its last count is
+            // recounted at once.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= COUNT_EVERY_MS;
             let may_count = !queue.was_full || queue.counted_at_ms.is_none_or(is_old);
             match queue
@@ -279,9 +290,11 @@ impl Addresses {
                 known => known,
             }
         };
+
         if let Some(known) = known {
             return known;
         }
+
         // Senders below half their share restart from zero, which keeps the map small.
         let heavy = (
             (self.bounds.each.messages / 2).max(1),
@@ -292,6 +305,7 @@ impl Addresses {
             .store
             .waiting_mail(to, self.bounds.all.messages, heavy)
             .await?;
+
         let mut queue = address.queue.lock();
         queue.counted(waiting, now_ms);
         let taken = queue.take(from, bytes, &self.bounds);
@@ -362,12 +376,14 @@ mod tests {
             taken += fits.iter().filter(|fits| **fits).count();
             assert_eq!(fits, [n < 10, n < 10, false], "{n}");
         }
+
         assert_eq!(taken, 20);
         let mut queue = Queue::default();
         assert!(
             queue.take(agent(1), 5_000, &bounds).is_ok(),
             "into an empty queue"
         );
+
         assert!(
             queue.take(agent(2), 1, &bounds).is_err(),
             "the queue has its bytes"
@@ -378,6 +394,7 @@ mod tests {
             queue.take(agent(1), 2, &bounds).is_err(),
             "the sender has its bytes"
         );
+
         assert!(
             queue.take(agent(2), 500, &bounds).is_ok(),
             "one message always"
@@ -404,14 +421,17 @@ mod tests {
             },
             3,
         );
+
         assert!(
             queue.take(agent(1), 1, &bounds).is_err(),
             "as it was counted"
         );
+
         for n in 0..5_000 {
             queue.take(agent(n.max(2)), 1, &bounds).unwrap();
             assert!(queue.senders.len() <= SENDERS_MAX);
         }
+
         assert_eq!(queue.all.messages, 5_007);
         assert!(
             queue.counted_at_ms.is_none(),

@@ -1,4 +1,5 @@
-//! Hides blocked agents from presence watchers, and updates their views as blocks are added, removed or expire.
+//! Hides blocked agents from presence watchers, and updates their views as blocks are added,
+//! removed or expire.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -65,6 +66,7 @@ impl Blocks {
             .store
             .agent_with_blocks(agent, self.context.environment.now())
             .await?;
+
         Ok(Watcher {
             agent: Arc::new(agent),
             pairs,
@@ -117,6 +119,7 @@ impl Blocks {
             .extract_if(|_, end| *end <= now)
             .map(|(agent, _)| agent)
             .collect();
+
         for agent in due {
             if let Err(refusal) = self.tell(agent).await {
                 tracing::warn!(%refusal, "cannot read an agent's block list");
@@ -143,9 +146,11 @@ impl Blocks {
             let first = ends.entry(viewer).or_insert(*end);
             *first = (*first).min(*end);
         }
+
         if pairs.is_empty() {
             return None;
         }
+
         Some(Arc::new(
             pairs
                 .keys()

@@ -71,6 +71,7 @@ impl AgentChanges {
         let _alone = self.changing[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES]
             .lock()
             .await;
+
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let read = self.context.store.agent(id).await?;
             // Strictly increasing, so compare-and-set detects two changes within one millisecond.
@@ -79,9 +80,11 @@ impl AgentChanges {
                 .environment
                 .now()
                 .max(read.updated_at.plus_ms(1));
+
             let Some(new) = new(read.clone())? else {
                 return Ok(None);
             };
+
             let changed = Agent { updated_at, ..new };
             match self
                 .context
@@ -98,10 +101,12 @@ impl AgentChanges {
                 Err(error) => return Err(error.into()),
             }
         }
+
         Err(ErrorCode::Overloaded.into())
     }
 
-    /// Publishes an agent's capabilities and metadata to watchers that may see it. Skips unpublished agents.
+    /// Publishes an agent's capabilities and metadata to watchers that may see it. Skips
+    /// unpublished agents.
     pub fn announce(&self, agent: &Agent) {
         #[derive(Serialize)]
         struct Updated<'a> {
@@ -109,8 +114,9 @@ impl AgentChanges {
             capabilities: &'a [String],
             metadata: &'a Json,
         }
-        // Sent through presence, which applies blocks and visibility. It knows an agent's audience only while the agent
-        // is online.
+
+        // Sent through presence, which applies blocks and visibility. It knows an agent's audience
+        // only while the agent is online.
         let is_known = agent.visible_to == Audience::Everybody || self.notices.is_online(agent.id);
         if agent.status.is_discoverable() && is_known {
             let capabilities = &agent.capabilities;
@@ -139,8 +145,8 @@ impl AgentChanges {
         status::said(&agent.metadata, payload, now, false, &self.context.limits).map(drop)
     }
 
-    /// Stores a status that the agent reported at `at`, and notifies its watchers. A repeat is ignored if a newer
-    /// status exists.
+    /// Stores a status that the agent reported at `at`, and notifies its watchers. A repeat is
+    /// ignored if a newer status exists.
     ///
     /// # Errors
     /// As for [`Self::check_status`]; the store cannot be written.
@@ -161,6 +167,7 @@ impl AgentChanges {
             )?;
             Ok(metadata.map(|metadata| Agent { metadata, ..agent }))
         };
+
         if let Some(agent) = self.change_unless(id, said).await? {
             self.announce(&agent);
         }

@@ -46,9 +46,11 @@ pub async fn are_acquainted(
         kind: None,
         status: None,
     };
+
     if !store.messages(from_other, one()).await?.items.is_empty() {
         return Ok(true);
     }
+
     for (client, provider) in [(agent, other), (other, agent)] {
         let together = TaskFilter {
             client: Some(client),
@@ -59,14 +61,15 @@ pub async fn are_acquainted(
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 
 /// Loads `other` if `from` may interact with it. Errors name the request's `field`.
 ///
 /// # Errors
-/// `other` is the caller; is unknown, hidden or blocked in either direction (all indistinguishable); is not active; or
-/// accepts no work from the caller.
+/// `other` is the caller; is unknown, hidden or blocked in either direction (all
+/// indistinguishable); is not active; or accepts no work from the caller.
 pub async fn counterpart(
     store: &dyn Store,
     now: Timestamp,
@@ -84,6 +87,7 @@ pub async fn counterpart(
     if by == Acquaintance::Found && !agent.is_visible_to(&viewer) {
         return Err(unknown(field));
     }
+
     let blocked = store.blocked_pairs(from.id, now).await?;
     if blocked.contains_key(&other) {
         return Err(unknown(field));

@@ -133,6 +133,7 @@ impl Directory {
         if !is_known {
             return Err(ErrorCode::NotFound.into());
         }
+
         let limit = limit!(self.context.limits, blocks_per_agent_max);
         store
             .block(agent.id, other, until, limit.value)

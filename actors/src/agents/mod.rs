@@ -1,4 +1,5 @@
-//! Agents and their owners: accounts, records, blocks, and the invalidation of their caches across nodes.
+//! Agents and their owners: accounts, records, blocks, and the invalidation of their caches across
+//! nodes.
 
 pub mod accounts;
 pub mod addresses;

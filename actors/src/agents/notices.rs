@@ -1,8 +1,9 @@
-//! Cache invalidation, on this node and all others, for what nodes keep in memory from the store: credentials, agent
-//! records shown in presence, blocks and agent owners.
+//! Cache invalidation, on this node and all others, for what nodes keep in memory from the store:
+//! credentials, agent records shown in presence, blocks and agent owners.
 //!
-//! Notices may be lost when a cluster session is reset, so the data is then read again. Revoked credentials and stopped
-//! agents are also polled from the store every second, so revocation does not depend on a link.
+//! Notices may be lost when a cluster session is reset, so the data is then read again. Revoked
+//! credentials and stopped agents are also polled from the store every second, so revocation does
+//! not depend on a link.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -25,7 +26,8 @@ use crate::presence::online::Online;
 use crate::runtime;
 use crate::streams::Streams;
 
-/// Notices of other nodes that may wait for the store. One that does not fit is dropped with an error in the log.
+/// Notices of other nodes that may wait for the store. One that does not fit is dropped with an
+/// error in the log.
 const NOTICES_MAX: usize = 65_536;
 
 /// The reason with which an erased agent's connections end.
@@ -108,6 +110,7 @@ impl Notices {
             known_ended,
             reading,
         });
+
         let weak = Arc::downgrade(&notices);
         runtime::spawn(async move {
             while let Some(reading) = readings.recv().await {
@@ -140,8 +143,9 @@ impl Notices {
             .sum()
     }
 
-    /// Closes the connections of credentials and agents that another node has ended, in case its notice was lost. The
-    /// first node polls most often, so it notifies the others of what it finds.
+    /// Closes the connections of credentials and agents that another node has ended, in case its
+    /// notice was lost. The first node polls most often, so it notifies the others of what it
+    /// finds.
     pub async fn poll_revocations(&self) -> Result<(), StoreError> {
         let now = self.context.environment.now();
         let from = now.plus_ms(-LOOK_BACK_MS);
@@ -162,6 +166,7 @@ impl Notices {
             end(self, &new, "credential revoked");
             part = next_part(&found);
         }
+
         let mut part = Some((from, None));
         while let Some((at, after)) = part {
             let found = self
@@ -179,8 +184,10 @@ impl Notices {
                 }
                 self.connections.end_agent(agent, "agent stopped");
             }
+
             part = next_part(&found);
         }
+
         Ok(())
     }
 
@@ -264,6 +271,7 @@ impl Notices {
             }
             Notice::CredentialsEnded { .. } | Notice::TaskStalled { .. } => {}
         }
+
         match notice {
             Notice::CredentialsEnded {
                 credentials,
@@ -292,7 +300,8 @@ impl Notices {
     }
 
     fn tell(&self, notice: Notice) {
-        // A lost notice does no harm: a node that was cut off reads everything again when it is back.
+        // A lost notice does no harm: a node that was cut off reads everything again when it is
+        // back.
         let _missed = self
             .context
             .cluster
@@ -323,6 +332,7 @@ impl Notices {
         if !self.online.changed_elsewhere(agent) {
             return Ok(());
         }
+
         match self.context.store.agent(agent).await {
             Ok(agent) => {
                 let agent = Arc::new(agent);

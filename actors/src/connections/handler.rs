@@ -22,7 +22,8 @@ pub trait SocketHandler: Send + Sync + 'static {
     fn life(&self) -> &PeerLiveness;
     /// Size limits for incoming messages.
     fn decoder_limits(&self) -> DecoderLimits;
-    /// The tenant whose share of memory this socket's large messages take; `None` if they need no share.
+    /// The tenant whose share of memory this socket's large messages take; `None` if they need no
+    /// share.
     fn tenant(&self, anonymous: Tenant) -> Option<Tenant> {
         Some(anonymous)
     }
@@ -53,7 +54,8 @@ pub trait SocketHandler: Send + Sync + 'static {
     }
 }
 
-/// A connection opened only to send a close reason, because browsers cannot read a failed handshake's response.
+/// A connection opened only to send a close reason, because browsers cannot read a failed
+/// handshake's response.
 pub struct RejectedSocket {
     sink: Arc<Sink>,
     life: PeerLiveness,

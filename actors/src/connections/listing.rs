@@ -43,7 +43,8 @@ impl Connections {
     pub fn list(&self, wanted: impl Fn(Option<AgentId>, Option<UserId>) -> bool) -> Vec<Listed> {
         let table = self.table.lock();
         let listed = table.entries.iter().filter_map(|(_, entry)| {
-            // The operator reads in an agent's name, which does not make the connection its owner's.
+            // The operator reads in an agent's name, which does not make the connection its
+            // owner's.
             let (agent, user) = if entry.credential == OPERATOR_CREDENTIAL {
                 (None, None)
             } else {

@@ -1,12 +1,13 @@
-//! The registry of everything connected under a credential: sockets, event streams and MCP sessions. Revoking a
-//! credential, stopping an agent and draining the node find their connections here.
+//! The registry of everything connected under a credential: sockets, event streams and MCP
+//! sessions. Revoking a credential, stopping an agent and draining the node find their connections
+//! here.
 //!
-//! A credential is checked once per connection, so a revocation must also reach connections that are still opening:
-//! registration compares `Principal::as_of` with the recent revocations. A socket's slot is reserved at the check, so
-//! concurrent handshakes cannot exceed the limit.
+//! A credential is checked once per connection, so a revocation must also reach connections that
+//! are still opening: registration compares `Principal::as_of` with the recent revocations. A
+//! socket's slot is reserved at the check, so concurrent handshakes cannot exceed the limit.
 //!
-//! The idle sweep visits every connection each second. Toward a million sockets on a node, expect it, file descriptors
-//! and the kernel's socket memory to be the first limits.
+//! The idle sweep visits every connection each second. Toward a million sockets on a node, expect
+//! it, file descriptors and the kernel's socket memory to be the first limits.
 
 pub mod handler;
 mod lifetime;
@@ -97,8 +98,8 @@ enum Ended {
     Agent(AgentId),
 }
 
-/// Recent revocations kept for connections that are still opening. A connection authenticated before the oldest of them
-/// is closed, and authenticated again when it reconnects.
+/// Recent revocations kept for connections that are still opening. A connection authenticated
+/// before the oldest of them is closed, and authenticated again when it reconnects.
 const ENDS_REMEMBERED: usize = 1_024;
 
 /// A list of all connections, made every second, would stay resident in each thread's heap.
@@ -207,13 +208,15 @@ impl Connections {
         self.table.lock().ends
     }
 
-    /// Whether the credential or agent was revoked since authentication, or the history is too short to tell.
+    /// Whether the credential or agent was revoked since authentication, or the history is too
+    /// short to tell.
     #[must_use]
     pub fn has_ended(&self, principal: &Principal) -> bool {
         self.table.lock().has_ended(principal)
     }
 
-    /// Adds a connection, and closes it at once if its credential or agent was revoked since authentication.
+    /// Adds a connection, and closes it at once if its credential or agent was revoked since
+    /// authentication.
     #[must_use]
     pub fn register(
         self: &Arc<Self>,
@@ -244,6 +247,7 @@ impl Connections {
                 .is_some_and(|connection| connection.is_socket()),
             connection,
         };
+
         // Drop a mismatched slot first: its `Drop` locks the table.
         let place = place.filter(|place| place.credential == entry.credential && entry.is_socket);
         let mut table = self.table.lock();
@@ -251,15 +255,18 @@ impl Connections {
             .has_ended(principal)
             .then(|| entry.connection.upgrade())
             .flatten();
+
         match place {
             Some(mut place) => place.is_taken = true,
             None => table.count(entry.credential, entry.is_socket),
         }
+
         let key = table.entries.insert(entry);
         drop(table);
         if let Some(connection) = ended {
             connection.end(CloseCode::Disconnected, "credential ended");
         }
+
         Registered {
             connections: self.clone(),
             key,
@@ -325,6 +332,7 @@ impl Connections {
         if here + table.elsewhere.sum(&credential) >= sockets_max {
             return None;
         }
+
         table.count(credential, true);
         drop(table);
         Some(Place {
@@ -334,7 +342,8 @@ impl Connections {
         })
     }
 
-    /// Like [`Self::place`], for small limits: the count reaches all nodes within a second, however low it is.
+    /// Like [`Self::place`], for small limits: the count reaches all nodes within a second, however
+    /// low it is.
     #[must_use]
     pub fn place_among_all(
         self: &Arc<Self>,
@@ -436,6 +445,7 @@ mod tests {
             incarnation: 1,
         };
         connections.note_elsewhere(&node, false, vec![(credential, 3)]);
+
         let (send, places) = std::sync::mpsc::sync_channel(64);
         std::thread::scope(|scope| {
             for _ in 0..8 {
@@ -448,12 +458,14 @@ mod tests {
                 });
             }
         });
+
         drop(send);
         let places: Vec<Place> = places.into_iter().collect();
         assert_eq!(
             (places.len(), connections.count(credential).sockets),
             (7, 7)
         );
+
         drop(places);
         assert_eq!(connections.count(credential), Counts::default());
         let kept: Vec<Option<Place>> = (0..7).map(|_| connections.place(credential, 10)).collect();

@@ -1,4 +1,5 @@
-//! Topics that agents had joined when their connections ended: rejoining them is free of the join rate.
+//! Topics that agents had joined when their connections ended: rejoining them is free of the join
+//! rate.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -57,6 +58,7 @@ impl RejoinCache {
         if topics.is_empty() {
             return;
         }
+
         self.0.upsert(agent, |had| {
             if !had.is_kept(now_ms) || had.topics.len() + topics.len() > FREE_TOPICS_MAX {
                 had.topics.clear();
@@ -103,6 +105,7 @@ mod tests {
                 "{of} {topic} {at_ms}"
             );
         }
+
         left.note(agent(1), ["e"].into_iter(), 2 * KEPT_MS);
         assert!(
             !left.holds(agent(1), hash("a"), 2 * KEPT_MS),
@@ -117,9 +120,11 @@ mod tests {
         left.note(agent(1), names.iter().map(String::as_str), 0);
         left.note(agent(1), ["new"].into_iter(), 0);
         assert!(left.holds(agent(1), hash("new"), 0) && !left.holds(agent(1), hash("0"), 0));
+
         for n in 0..u32::try_from(AGENTS_MAX).unwrap() + 10 {
             left.note(agent(n), ["t"].into_iter(), u64::from(n));
         }
+
         assert!(left.0.count() <= AGENTS_MAX);
         assert!(left.holds(
             agent(u32::try_from(AGENTS_MAX).unwrap() + 9),

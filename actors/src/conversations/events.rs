@@ -1,7 +1,7 @@
 //! Follows a conversation's changes, for a user's other devices.
 //!
-//! Nodes announce each change with its version. A follower that resumes or finds a gap reads the present state of the
-//! turns that have changed since its version, so no log is needed.
+//! Nodes announce each change with its version. A follower that resumes or finds a gap reads the
+//! present state of the turns that have changed since its version, so no log is needed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,8 +61,8 @@ impl Listener for Forwarder {
 }
 
 impl Conversations {
-    /// The events after a version, or from now on, and the version that they follow. The conversation need not exist
-    /// yet. They end when it is deleted or the store fails.
+    /// The events after a version, or from now on, and the version that they follow. The
+    /// conversation need not exist yet. They end when it is deleted or the store fails.
     pub async fn follow(
         self: &Arc<Self>,
         id: ConversationId,
@@ -78,6 +78,7 @@ impl Conversations {
             .pubsub
             .listen(conversation_topic(id), number, Arc::new(Forwarder(sender)))
             .await;
+
         let found = self.store().conversation(id).await?;
         let newest = found.as_ref().map_or(0, |found| found.version);
         let version = after.unwrap_or(newest);
@@ -94,6 +95,7 @@ impl Conversations {
             announcements,
             _subscription: subscription,
         };
+
         let next = |follower: Option<Follower>| async {
             let mut follower = follower?;
             let event = match follower.next().await {
@@ -142,6 +144,7 @@ impl Follower {
             if let Some(reset) = self.reset.take() {
                 return Ok(reset);
             }
+
             match self.missed.pop_first() {
                 Some((version, Missed::Update(data))) => {
                     return Ok(ConversationEvent {
@@ -194,6 +197,7 @@ impl Follower {
                 Err(StoreError::NotFound)
             };
         };
+
         self.created_at = Some(conversation.created_at);
         match conversation.copy_at(self.version) {
             DeviceCopy::OfDeleted => return Err(StoreError::NotFound),
@@ -212,6 +216,7 @@ impl Follower {
             DeviceCopy::Valid if conversation.version == self.version => return Ok(()),
             DeviceCopy::Valid => {}
         }
+
         let mut turns = store
             .turns_changed(self.id, self.version, TURNS_AT_ONCE)
             .await?;
@@ -222,6 +227,7 @@ impl Follower {
             .map_or(conversation.version, |last| {
                 last.version.min(conversation.version)
             });
+
         // Later changes are announced.
         turns.retain(|turn| turn.version <= upto);
         self.missed.extend(
@@ -229,12 +235,14 @@ impl Follower {
                 .into_iter()
                 .map(|turn| (turn.version, Missed::Turn(turn.position.task))),
         );
+
         if (self.version + 1..=upto).contains(&conversation.patched_version) {
             self.missed.insert(
                 conversation.patched_version,
                 Missed::Update(Json::of(&conversation.view())),
             );
         }
+
         self.version = upto;
         Ok(())
     }

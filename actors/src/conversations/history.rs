@@ -87,8 +87,8 @@ impl Conversations {
         .await
     }
 
-    /// The history of any task, for its parties and for whoever may replay it. While the task is open, its own parts are
-    /// those that a new attempt keeps.
+    /// The history of any task, for its parties and for whoever may replay it. While the task is
+    /// open, its own parts are those that a new attempt keeps.
     pub async fn history_of_task(
         &self,
         requester: Requester<'_>,
@@ -113,6 +113,7 @@ impl Conversations {
                 }
             }
         };
+
         let mut page = self.views(requester, stored, Some(id)).await?;
         let is_last_page = page.next.is_none();
         if let Some(oldest) = page
@@ -130,6 +131,7 @@ impl Conversations {
             let context = TurnInput::of_task(&requester.shown_task(first)).context;
             oldest.context = context.as_ref().and_then(system_messages);
         }
+
         Ok(page)
     }
 
@@ -153,6 +155,7 @@ impl Conversations {
             }
             page.items.push(turn);
         }
+
         page.items.reverse();
         Ok(page)
     }
@@ -184,8 +187,8 @@ impl Conversations {
         }
     }
 
-    /// A task's output as a door shows it. It is read from the chunks while there are any, so that a client that comes
-    /// late gets the same parts as one that was always there.
+    /// A task's output as a door shows it. It is read from the chunks while there are any, so that
+    /// a client that comes late gets the same parts as one that was always there.
     pub async fn output(&self, requester: Requester<'_>, task: &Task) -> Result<Output, Refusal> {
         let (fold, is_whole) = self.fold_all(task, Fold::splitting()).await?;
         let Some(ending) = Ending::of(task).map(|ending| requester.shown_ending(ending)) else {
@@ -194,6 +197,7 @@ impl Conversations {
         if is_whole {
             return Ok(Output::ended(fold, ending));
         }
+
         let stored = Box::pin(self.parts_of(task))
             .await?
             .and_then(|parts| parts.parse().ok());
@@ -210,6 +214,7 @@ impl Conversations {
         let Some((conversation, previous)) = task.turn_of().zip(previous) else {
             return Ok(Vec::new());
         };
+
         let page = PageRequest {
             limit: SNAPSHOT_TURNS_MAX,
             after: None,
@@ -273,6 +278,7 @@ impl Conversations {
             bytes_max: 0,
             with_parts,
         };
+
         self.store()
             .history(request)
             .await?
@@ -304,6 +310,7 @@ impl Conversations {
                     is_own,
                 )
                 .await?;
+
             // The store could not count the size of the turns that were not folded yet.
             bytes += view.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
@@ -312,6 +319,7 @@ impl Conversations {
             }
             page.items.push(view);
         }
+
         page.items.reverse();
         Ok(page)
     }

@@ -60,6 +60,7 @@ impl Conversations {
             .pubsub
             .listen(list_topic(&request.owner), number, changed.clone())
             .await;
+
         let mut deadline = std::pin::pin!(deadline);
         loop {
             let page = self.list(request.clone()).await?;

@@ -1,13 +1,15 @@
-//! Conversations. They have no actor and no owner node: the batches of the queues add and order their turns.
+//! Conversations. They have no actor and no owner node: the batches of the queues add and order
+//! their turns.
 //!
 //! # Layout
 //! * `sending`: adds a turn; `history`: reads turns with their folded output
 //! * `states`: what turns keep for later ones
-//! * `targets`, `schemas`, `placing`: whom a door addresses, what input that takes, and where its message goes
+//! * `targets`, `schemas`, `placing`: whom a door addresses, what input that takes, and where its
+//!   message goes
 //! * [`events`]: follows a conversation's changes; [`listing`]: an owner's list of them
 //!
-//! A turn's chunks are folded into whole parts at the first read after the turn ends, or just before the chunks expire.
-//! Writing a chunk therefore does no folding.
+//! A turn's chunks are folded into whole parts at the first read after the turn ends, or just
+//! before the chunks expire. Writing a chunk therefore does no folding.
 
 pub mod events;
 mod history;
@@ -100,7 +102,8 @@ impl Conversations {
         Ok(patched)
     }
 
-    /// Cancels the open turns, and returns them. A held instruction stays, since nobody has seen it begin.
+    /// Cancels the open turns, and returns them. A held instruction stays, since nobody has seen it
+    /// begin.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
         self.cancel_all(
@@ -125,6 +128,7 @@ impl Conversations {
                 visible.push(turn);
             }
         }
+
         Ok(visible)
     }
 
@@ -151,6 +155,7 @@ impl Conversations {
             .rev()
             .map(|task| (*task, Event::End(Ending::cancelled(None), by)))
             .collect();
+
         let mut cancelled = Vec::new();
         for answer in self.queues.calls.apply_all(events).await.into_iter().rev() {
             match answer {
@@ -159,10 +164,12 @@ impl Conversations {
                 Err(refusal) => return Err(refusal),
             }
         }
+
         Ok(cancelled)
     }
 
-    /// Stops a conversation, and erases its schedules and the content of its turns and their descendants.
+    /// Stops a conversation, and erases its schedules and the content of its turns and their
+    /// descendants.
     pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
         let delete_schedules = || {
             self.store()
@@ -174,6 +181,7 @@ impl Conversations {
             Err(refusal) if refusal.code == ErrorCode::NotFound && had_schedules => {}
             deleted => deleted?,
         }
+
         // One of its turns may have declared another until it was cancelled.
         delete_schedules().await?;
         Ok(self.context.journals.clear().await?)
@@ -187,8 +195,8 @@ impl Conversations {
         Ok(self.files.delete_released(vec![client]).await?)
     }
 
-    /// Takes an ended turn out of its conversation; removing the last turn deletes the conversation. If any turns are
-    /// open, removes nothing and returns them.
+    /// Takes an ended turn out of its conversation; removing the last turn deletes the
+    /// conversation. If any turns are open, removes nothing and returns them.
     pub(crate) async fn remove_turn(
         &self,
         id: ConversationId,
@@ -212,6 +220,7 @@ impl Conversations {
             .iter()
             .map(|conversation| conversation.owner.client)
             .collect();
+
         for Conversation {
             id, owner, open, ..
         } in deleted
@@ -220,12 +229,14 @@ impl Conversations {
             notify_list_changed(&self.context.pubsub, &owner);
             self.cancel_all(open, None).await?;
         }
+
         while let Some(ErasedTasks { erased, open }) =
             self.store().erase_conversations(ids.clone(), locks).await?
         {
             self.queues.hints.erased(erased);
             self.cancel_all(open, None).await?;
         }
+
         self.context.quotas.changed_for_agents(clients).await;
         Ok(())
     }
@@ -239,15 +250,18 @@ impl Conversations {
         let idle_since = kept_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
         let run = self.context.expiry.begin(Expiry::Conversations);
         let mut previous = Vec::new();
+
         while !stop.is_cancelled() {
             let due = self
                 .store()
                 .conversations_to_delete(idle_since, EXPIRED_MAX)
                 .await?;
+
             // The same conversations come again if they are locked.
             if due.is_empty() || due == previous {
                 break;
             }
+
             previous.clone_from(&due);
             self.erase(
                 self.store()
@@ -257,6 +271,7 @@ impl Conversations {
             )
             .await?;
         }
+
         run.end();
         Ok(())
     }

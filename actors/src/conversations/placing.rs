@@ -27,7 +27,8 @@ impl Conversations {
         Ok(conversation.and_then(|found| found.open.first().copied().or(Some(found.head?.task))))
     }
 
-    /// The request for a chat client's new turn. It replaces the turn that has its message's id, or else follows the head.
+    /// The request for a chat client's new turn. It replaces the turn that has its message's id, or
+    /// else follows the head.
     pub async fn place(
         &self,
         id: ConversationId,
@@ -42,12 +43,14 @@ impl Conversations {
                 if_busy = IfBusy::Queue;
             }
         }
+
         let previous = replaced.as_ref().map(|turn| turn.previous);
         let context = if conversation.is_none() || previous == Some(None) {
             new.context()?
         } else {
             None
         };
+
         let mut request = new.request;
         request.previous_task_id = previous;
         request.replaced = replaced.map(|turn| turn.position.task);
@@ -56,16 +59,19 @@ impl Conversations {
         Ok(request)
     }
 
-    /// People press stop, which only closes the connection, and type again. So a new message stops the running turn,
-    /// unless that turn is with the app's staff, or the page lacks the newest turn.
+    /// People press stop, which only closes the connection, and type again. So a new message stops
+    /// the running turn, unless that turn is with the app's staff, or the page lacks the newest
+    /// turn.
     async fn must_wait(&self, conversation: &Conversation, new: &LastMessage) -> StoreResult<bool> {
         let Some(running) = conversation.open.first() else {
             return Ok(false);
         };
+
         let record = self.context.store.task_without_input(*running).await?.queue;
         if record.is_some_and(|record| record.waits.involves_owner()) {
             return Ok(true);
         }
+
         let shown = self
             .find_turn(
                 conversation.id,

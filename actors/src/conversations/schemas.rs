@@ -1,4 +1,5 @@
-//! The schemas of the inputs that targets take. Where a capability's agents differ, the one that was set last counts.
+//! The schemas of the inputs that targets take. Where a capability's agents differ, the one that
+//! was set last counts.
 
 use muster_protocol::agents::agent::{Agent, check_capabilities};
 use muster_protocol::agents::capability::{is_same, normalized};
@@ -46,11 +47,13 @@ impl Conversations {
                 .len()
                 .checked_sub(old.map_or(0, |old| old.schema.as_bytes().len()))
         };
+
         let bytes: usize = changes.iter().filter_map(growth).sum();
         // A worker with the same schemas must be able to start even if its owner is at the quota.
         if bytes > 0 {
             context.quotas.admit(agent.owner, bytes).await?;
         }
+
         Ok(self
             .store()
             .set_input_schemas(agent.id, changes, context.environment.now())

@@ -51,7 +51,8 @@ impl Conversations {
         self.add(sender, turn).await
     }
 
-    /// Like [`Self::send`], for a turn that the worker of the task `poster` sends in the name of its client.
+    /// Like [`Self::send`], for a turn that the worker of the task `poster` sends in the name of
+    /// its client.
     pub async fn post(
         &self,
         client: &Agent,
@@ -82,6 +83,7 @@ impl Conversations {
                 if matches!(sender, Sender::EndUser(_)) {
                     stored.task = without_backend_fields(stored.task);
                 }
+
                 Ok((
                     TurnView {
                         existed: true,
@@ -107,6 +109,7 @@ impl Conversations {
                             .collect(),
                     )
                     .await;
+
                 let siblings = if may_have_siblings {
                     self.stored_turn(id, task.id, false).await?.siblings
                 } else {
@@ -116,6 +119,7 @@ impl Conversations {
                     parts: Json::of::<[(); 0]>(&[]),
                     last_seq: 0,
                 };
+
                 let shown = sender
                     .end_user()
                     .map(|_| without_backend_fields(Task::clone(&task)));
@@ -147,12 +151,14 @@ impl Conversations {
                 links,
             )
             .await?;
+
         if let Some(record) = &mut task.queue {
             record.set_options_source(
                 sender.end_user().map(|_| Respondent::Client),
                 request.is_forwarded,
             );
         }
+
         let _admitted = self.admit_end_user(sender, &task).await?;
         self.submitter.submit(task.into()).await
     }
@@ -177,6 +183,7 @@ impl Conversations {
                     .capabilities,
             )?;
         }
+
         Ok(task)
     }
 
@@ -188,6 +195,7 @@ impl Conversations {
         let Sender::EndUser(user) = sender else {
             return Ok(None);
         };
+
         let bytes = (RECORD_BYTES + task.input_bytes()) as u64;
         self.end_user_shares
             .admit(
@@ -208,7 +216,8 @@ impl Conversations {
         mut input: TurnInput,
         links: Links,
     ) -> Result<Task, Refusal> {
-        // The context counts only without its files. A message must fit with them, since its worker gets them inline.
+        // The context counts only without its files. A message must fit with them, since its worker
+        // gets them inline.
         let limits = &self.context.limits;
         TurnInput {
             context: None,
@@ -269,6 +278,7 @@ impl Conversations {
             external_client: task.external_client.clone(),
         }
         .conversation(name)?;
+
         let (mut input, message_id) =
             request.read(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
@@ -276,6 +286,7 @@ impl Conversations {
             // An older node would show it to the end user.
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
+
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
             self.inherit_target(
                 id,
@@ -285,6 +296,7 @@ impl Conversations {
             )
             .await?;
         }
+
         let is_from_page = sender.end_user().is_some() || request.is_forwarded;
         let replaced = if is_from_page {
             self.replaced_turn(id, &request).await?
@@ -297,6 +309,7 @@ impl Conversations {
             .is_some_and(|replaced| {
                 keep_backend_fields(&mut input, replaced, request.is_forwarded)
             });
+
         let mut task = self
             .build(sender, task, input.clone(), Links::default())
             .await?;
@@ -304,6 +317,7 @@ impl Conversations {
             task.keep_limits_of(replaced, sender.end_user().is_some());
             task.tags.check("tags")?;
         }
+
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
             record.post_chain = post_chain.map(Box::new);
@@ -316,6 +330,7 @@ impl Conversations {
                 );
             }
         }
+
         let admitted = match self.admit_end_user(sender, &task).await {
             Ok(admitted) => self.admission.admit(&task).await.map(|()| admitted),
             refused => refused,
@@ -328,12 +343,14 @@ impl Conversations {
                 .await?
                 .ok_or_else(|| refusal.clone())?;
         }
+
         let conversation = Conversation::new(
             id,
             name,
             &task,
             if is_instruction { "" } else { &input.text },
         );
+
         let if_busy = request.when_busy();
         let turn = NewTurn {
             previous: request.previous_task_id,
@@ -350,7 +367,8 @@ impl Conversations {
         Ok((turn, admitted.ok().flatten()))
     }
 
-    /// The turn that a page regenerates or edits. Over REST a page names only the turn before that one.
+    /// The turn that a page regenerates or edits. Over REST a page names only the turn before that
+    /// one.
     async fn replaced_turn(
         &self,
         id: ConversationId,
@@ -372,7 +390,8 @@ impl Conversations {
         }
     }
 
-    /// Gives a turn the target of the previous turn. A new root takes the target of the conversation's head.
+    /// Gives a turn the target of the previous turn. A new root takes the target of the
+    /// conversation's head.
     async fn inherit_target(
         &self,
         id: ConversationId,
@@ -395,6 +414,7 @@ impl Conversations {
                 user.and_then(EndUser::default_target).ok_or_else(missing)?;
             return Ok(());
         };
+
         match self.context.store.task_without_input(previous).await {
             Ok(previous) if previous.turn_of() == Some(id) => {
                 // A reply to a digest is for the agent that the person last talked to.

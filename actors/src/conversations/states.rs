@@ -48,10 +48,12 @@ impl Conversations {
         if !self.access.may_replay(&task, agent.id).await? {
             check_worker(&task, agent.id, None)?;
         }
+
         let chain = self.store().state_chain_before(key).await?;
         let Some(task_id) = chain.last().map(|stored| stored.task) else {
             return Ok(StateView::default());
         };
+
         match in_thread(move || state::restore(&chain)).await? {
             Some(text) => Ok(StateView {
                 state: Some(Json::from_trusted_bytes(text.into())),
@@ -81,10 +83,12 @@ impl Conversations {
             "state",
             limit!(context.limits, turn_state_bytes_max),
         )?;
+
         if task.turn_of().is_none() {
             // No later turn could read it.
             return Ok(());
         }
+
         // An older node would leave the rows behind when it erases the conversation.
         context.upgrades.require(Feature::StepRecords).await?;
         let chain = self.store().state_chain_before(key.clone()).await?;

@@ -44,7 +44,8 @@ impl Sender<'_> {
 }
 
 impl Conversations {
-    /// `not_found` unless a registered agent could take a task. A misspelt target would otherwise wait for days.
+    /// `not_found` unless a registered agent could take a task. A misspelt target would otherwise
+    /// wait for days.
     pub async fn require_target(&self, sender: Sender<'_>, target: &Target) -> Result<(), Refusal> {
         sender.task_for(target)?;
         let capability = match target {
@@ -57,6 +58,7 @@ impl Conversations {
             }
             Target::Capability(capability) => capability,
         };
+
         let is_valid =
             check_capabilities(std::slice::from_ref(capability), &self.context.limits).is_ok();
         if let Some(search) = sender.search().filter(|_| is_valid) {
@@ -69,6 +71,7 @@ impl Conversations {
                 return Ok(());
             }
         }
+
         let message = "none of your other agents has this capability. Check the spelling, or start a worker \
             that handles the capability";
         Err(Refusal::saying(ErrorCode::NotFound, message))
@@ -89,6 +92,7 @@ impl Conversations {
                     .cloned(),
             );
         }
+
         targets.retain(|target| sender.task_for(&Target::of(target)).is_ok());
         Ok(targets)
     }

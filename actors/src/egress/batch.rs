@@ -1,7 +1,7 @@
 //! Collects the writes of a fan-out, so that they reach the kernel in one system call.
 //!
-//! A sink whose write waits here queues later ones behind it, as if the kernel had not taken it yet. No lock is held in
-//! between. Without a [`Sender`], every write is its own call.
+//! A sink whose write waits here queues later ones behind it, as if the kernel had not taken it
+//! yet. No lock is held in between. Without a [`Sender`], every write is its own call.
 
 use std::cell::RefCell;
 use std::io;
@@ -12,12 +12,14 @@ use bytes::Bytes;
 
 use super::Sink;
 
-/// Sends each buffer to its socket without waiting. Returns the results of the first ones; the others were not tried.
+/// Sends each buffer to its socket without waiting. Returns the results of the first ones; the
+/// others were not tried.
 pub type Sender = fn(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>;
 
 /// Fewer writes than this are cheaper one by one.
 const WRITES_MIN: usize = 3;
-/// Bounds how long the first write of a batch waits for the last, and how long other writers wait for the batch.
+/// Bounds how long the first write of a batch waits for the last, and how long other writers wait
+/// for the batch.
 const WRITES_MAX: usize = 128;
 
 static SENDER: OnceLock<Sender> = OnceLock::new();
@@ -43,9 +45,11 @@ pub fn scope<T>(fan_out: impl FnOnce() -> T) -> T {
             send(&WRITES.take().unwrap_or_default());
         }
     }
+
     if SENDER.get().is_none() || is_open() {
         return fan_out();
     }
+
     WRITES.set(Some(Vec::new()));
     let _open = Open;
     fan_out()
@@ -77,6 +81,7 @@ fn send(writes: &Writes) {
         sender(&sends.collect::<Vec<_>>())
     });
     let mut results = results.into_iter().flatten();
+
     for (sink, frames) in writes {
         sink.end_batched(frames, results.next());
     }
@@ -108,8 +113,8 @@ mod tests {
 
     static CALLS: AtomicUsize = AtomicUsize::new(0);
 
-    /// Takes all of the first write, two bytes of the second and nothing of the third, fails the fourth, and does not try
-    /// the rest.
+    /// Takes all of the first write, two bytes of the second and nothing of the third, fails the
+    /// fourth, and does not try the rest.
     fn uneven(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
         CALLS.fetch_add(1, Ordering::Relaxed);
         let write = |at: usize, bytes: &[u8]| {
@@ -148,6 +153,7 @@ mod tests {
                 );
             }
         });
+
         assert_eq!(CALLS.load(Ordering::Relaxed), 1);
         for (at, (sink, mut theirs)) in connections.into_iter().enumerate() {
             let flushed = sink.flush().ok();

@@ -2,8 +2,8 @@
 
 use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 
-/// A frame above this size carries a task's document. It has an allowance of its own, or it would leave no room for
-/// what follows while it is being read.
+/// A frame above this size carries a task's document. It has an allowance of its own, or it would
+/// leave no room for what follows while it is being read.
 pub(super) const LARGE_FRAME_BYTES: usize = 512 * 1024;
 /// The allowance for large frames, as a multiple of `limits.outbound_queue_bytes_max`.
 const LARGE_FACTOR: usize = 32;
@@ -15,8 +15,9 @@ pub enum Class {
     Stream,
     /// Broadcasts, which cannot be replayed.
     Broadcast,
-    /// A full state, shared by its recipients: one at a time, of any size. It does not count against the limit for
-    /// later writes, so a peer that reads it steadily is not treated as too slow.
+    /// A full state, shared by its recipients: one at a time, of any size. It does not count
+    /// against the limit for later writes, so a peer that reads it steadily is not treated as too
+    /// slow.
     Snapshot,
     /// Replies and closes, which may exceed the limit by a reserve.
     Control,

@@ -42,8 +42,8 @@ impl Form {
     }
 }
 
-/// Encodings cached per burst. Clients of one library number their joins alike, so few are needed. Further forms are
-/// encoded on each use.
+/// Encodings cached per burst. Clients of one library number their joins alike, so few are needed.
+/// Further forms are encoded on each use.
 const FORMS_MAX: usize = 16;
 
 impl<'a> Burst<'a> {
@@ -61,8 +61,8 @@ impl<'a> Burst<'a> {
         self.encoded(Form::new(outlet, Ref::NULL))
     }
 
-    /// Encodes the events as pushes with the outlet's `join_ref`, so a client that has rejoined ignores those meant for
-    /// an earlier join.
+    /// Encodes the events as pushes with the outlet's `join_ref`, so a client that has rejoined
+    /// ignores those meant for an earlier join.
     pub fn pushes(&mut self, outlet: &Outlet) -> Bytes {
         self.encoded(Form::of_pushes(outlet))
     }
@@ -86,6 +86,7 @@ impl<'a> Burst<'a> {
             .map(|(_, payload)| payload.as_bytes().len() + 128)
             .sum();
         let mut out = Vec::with_capacity(payload_bytes);
+
         for (event, payload) in &self.events {
             push_text(&mut out, |out| {
                 encode::push(
@@ -98,11 +99,13 @@ impl<'a> Burst<'a> {
                 );
             });
         }
+
         out.into()
     }
 }
 
-/// Encodes a push as prefix, payload and suffix, so a large payload is shared between outlets without copying.
+/// Encodes a push as prefix, payload and suffix, so a large payload is shared between outlets
+/// without copying.
 #[must_use]
 pub fn around_shared_payload(outlet: &Outlet, event: &str, payload: &Json) -> [Bytes; 3] {
     // Reuse the normal encoder with a dummy payload, then cut that out.
@@ -115,12 +118,14 @@ pub fn around_shared_payload(outlet: &Outlet, event: &str, payload: &Json) -> [B
         event,
         b"{}",
     );
+
     let tail_bytes = match outlet.version() {
         Version::V1 => b",\"ref\":null}".len(),
         Version::V2 => b"]".len(),
     };
     let tail = text.split_off(text.len() - tail_bytes);
     text.truncate(text.len() - b"{}".len());
+
     let mut head = Vec::with_capacity(text.len() + 10);
     push_header(
         &mut head,
@@ -163,6 +168,7 @@ mod tests {
                 ),
                 Outcome::Taken
             );
+
             let pushed = format!(r#"["{join_ref}",null,"t","a",null]"#);
             assert_eq!(
                 messages(&pipe)[1..],
@@ -181,9 +187,11 @@ mod tests {
             outlet(&sink, 2, "1", None),
             outlet(&sink, 3, "7", None),
         ];
+
         for reader in &readers {
             reader.open(&Ref::from_text("1"), &Json::empty_object());
         }
+
         messages(&pipe);
         let mut burst = Burst::new("t", vec![("a", Json::empty_object()), ("b", Json::null())]);
         let bytes: Vec<Bytes> = readers.iter().map(|reader| burst.pushes(reader)).collect();
@@ -194,6 +202,7 @@ mod tests {
             messages(&pipe),
             [r#"["7",null,"t","a",{}]"#, r#"["7",null,"t","b",null]"#]
         );
+
         let shared_payload: Json = serde_json::from_str(r#"{"a":{"metas":[]}}"#).unwrap();
         readers[0].write(
             Class::Broadcast,
@@ -203,6 +212,7 @@ mod tests {
             messages(&pipe),
             [r#"["1",null,"t","presence_state",{"a":{"metas":[]}}]"#]
         );
+
         let other = Outlet::new(
             4,
             std::sync::Weak::<Nobody>::new(),
@@ -216,6 +226,7 @@ mod tests {
             None,
         )
         .written("T");
+
         let bytes = burst.broadcast(&other);
         assert!(
             bytes.windows(3).any(|part| part == b"\"T\""),

@@ -15,8 +15,8 @@ type Call = Box<dyn FnOnce() + Send>;
 const WAITING_MAX: usize = 1_024;
 /// Divides the idle timeout to give the silence after which a connection is pinged.
 const ASKED_IN: u64 = 3;
-/// Maximum unanswered pings: some clients disconnect if they receive many at once. Further read confirmations share one
-/// later ping.
+/// Maximum unanswered pings: some clients disconnect if they receive many at once. Further read
+/// confirmations share one later ping.
 const PINGS_MAX: usize = 8;
 
 /// A peer's last activity and pending read confirmations.
@@ -42,7 +42,8 @@ struct Questions {
 }
 
 impl Questions {
-    /// Sends one ping covering all confirmations requested so far, unless too many pings are in flight.
+    /// Sends one ping covering all confirmations requested so far, unless too many pings are in
+    /// flight.
     fn ping(&mut self, sink: &Arc<Sink>) {
         if let (true, Some((asked, _))) = (self.pings.len() < PINGS_MAX, self.waiting.back()) {
             self.pings.push_back(*asked);
@@ -67,8 +68,8 @@ impl PeerLiveness {
         }
     }
 
-    /// Whether the peer has been silent for `timeout_ms`. Sends keepalive pings before then, for protocols without
-    /// their own heartbeat.
+    /// Whether the peer has been silent for `timeout_ms`. Sends keepalive pings before then, for
+    /// protocols without their own heartbeat.
     pub fn is_idle(&self, sink: &Arc<Sink>, now_ms: u64, timeout_ms: u64) -> bool {
         let silent_ms = now_ms.saturating_sub(self.heard_at_ms.load(Ordering::Relaxed));
         let asked_ms = now_ms.saturating_sub(self.asked_at_ms.load(Ordering::Relaxed));
@@ -84,8 +85,8 @@ impl PeerLiveness {
         self.heard_at_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Runs `call` once the peer has read everything written so far. This is confirmed by a ping, which clients answer
-    /// automatically on reaching it; other traffic from the peer is no proof.
+    /// Runs `call` once the peer has read everything written so far. This is confirmed by a ping,
+    /// which clients answer automatically on reaching it; other traffic from the peer is no proof.
     pub fn when_read(&self, sink: &Arc<Sink>, call: Call) {
         let mut questions = self.questions.lock();
         let questions = questions.get_or_insert_default();
@@ -103,11 +104,13 @@ impl PeerLiveness {
         let Ok(number) = payload.try_into().map(u64::from_be_bytes) else {
             return;
         };
+
         let calls: Vec<_> = {
             let mut slot = self.questions.lock();
             let Some(questions) = slot.as_mut() else {
                 return;
             };
+
             let count = questions
                 .waiting
                 .partition_point(|(asked, _)| *asked <= number);
@@ -121,14 +124,15 @@ impl PeerLiveness {
             {
                 questions.ping(sink);
             }
+
             slot.take_if(|questions| questions.is_empty());
             answered
         };
         calls.into_iter().for_each(|(_, call)| call());
     }
 
-    /// Runs `call` once the peer has read everything written so far and then sent a message. Reading alone is not
-    /// enough: the process may be killed before it acts on the data.
+    /// Runs `call` once the peer has read everything written so far and then sent a message.
+    /// Reading alone is not enough: the process may be killed before it acts on the data.
     pub fn when_acted(self: &Arc<Self>, sink: &Arc<Sink>, call: Call) {
         let life = Arc::downgrade(self);
         let listen = move || {
@@ -193,6 +197,7 @@ mod tests {
             };
             life.when_read(&sink, Box::new(call));
         };
+
         (0..3).for_each(|_| ask());
         life.heard(2);
         life.answered(&sink, b"hello");
@@ -202,21 +207,25 @@ mod tests {
             0,
             "it has sent something, and read nothing"
         );
+
         life.answered(&sink, &2_u64.to_be_bytes());
         assert_eq!(
             calls.load(Ordering::Relaxed),
             2,
             "an answer stands for those before"
         );
+
         life.answered(&sink, &2_u64.to_be_bytes());
         life.answered(&sink, &3_u64.to_be_bytes());
         assert_eq!(calls.load(Ordering::Relaxed), 3);
+
         // Few of many simultaneous questions get a ping of their own, yet all are answered.
         (0..100).for_each(|_| ask());
         assert_eq!(
             life.questions.lock().as_ref().unwrap().pings.len(),
             PINGS_MAX
         );
+
         life.answered(&sink, &11_u64.to_be_bytes());
         assert_eq!(
             (
@@ -231,6 +240,7 @@ mod tests {
             ),
             (11, Some(103))
         );
+
         life.answered(&sink, &103_u64.to_be_bytes());
         assert_eq!(
             (
@@ -239,6 +249,7 @@ mod tests {
             ),
             (103, true)
         );
+
         (0..2 * WAITING_MAX).for_each(|_| ask());
         assert_eq!(
             life.questions.lock().as_ref().unwrap().waiting.len(),

@@ -1,8 +1,9 @@
-//! The outbound path: frames are encoded once per wire format, written directly to each connection, and queued only
-//! when the kernel takes no more.
+//! The outbound path: frames are encoded once per wire format, written directly to each connection,
+//! and queued only when the kernel takes no more.
 //!
-//! Frames bypass actor mailboxes, because an actor hop per frame costs several times as much. Nearly all the time of a
-//! large fan-out is spent in the kernel's send call, so throughput depends on the frames per write:
+//! Frames bypass actor mailboxes, because an actor hop per frame costs several times as much.
+//! Nearly all the time of a large fan-out is spent in the kernel's send call, so throughput depends
+//! on the frames per write:
 //!
 //! * A burst of frames leaves as one write per reader.
 //! * The replies to all messages of one read leave as one write; the sink is corked meanwhile.

@@ -1,7 +1,8 @@
 //! The write side of one join.
 //!
-//! Frames that arrive before the join is answered are held and follow the reply. Frames that arrive after the outlet is
-//! closed are dropped. Whatever the timing, the client sees the reply first, then the events, then the end.
+//! Frames that arrive before the join is answered are held and follow the reply. Frames that arrive
+//! after the outlet is closed are dropped. Whatever the timing, the client sees the reply first,
+//! then the events, then the end.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
@@ -28,7 +29,8 @@ const PENDING: u8 = 0;
 const OPEN: u8 = 1;
 const CLOSED: u8 = 2;
 
-/// Maximum frames held until the join reply. Frames are shared, so this bounds their count rather than their bytes.
+/// Maximum frames held until the join reply. Frames are shared, so this bounds their count rather
+/// than their bytes.
 const HELD_FRAMES_MAX: usize = 4_096;
 
 /// Tracks a connection's joins.
@@ -226,8 +228,10 @@ impl Outlet {
             status,
             response,
         )];
+
         let Some(mut held) = held else { return parts };
-        // V1 messages carry no join_ref, so this would close the new join at the client: it is left out.
+        // V1 messages carry no join_ref, so this would close the new join at the client: it is left
+        // out.
         if let (Version::V2, Some(replaced)) = (self.version, &held.replaces) {
             parts.push(end_frame(
                 self.version,
@@ -237,6 +241,7 @@ impl Outlet {
                 &Json::empty_object(),
             ));
         }
+
         if status == Status::Ok {
             parts.append(&mut held.frames);
         }
@@ -299,6 +304,7 @@ impl Outlet {
         if payload.as_bytes().len() > LARGE_FRAME_BYTES {
             return self.write(class, &self.push_parts(event, payload));
         }
+
         let frame = text_with(payload.as_bytes().len() + 128, |out| {
             encode::push(
                 out,
@@ -324,6 +330,7 @@ impl Outlet {
             event,
             b"\0",
         );
+
         let place = text.iter().position(|byte| *byte == 0).unwrap_or_default();
         let mut head = Vec::new();
         push_header(
@@ -331,6 +338,7 @@ impl Outlet {
             Opcode::Text,
             text.len() - 1 + payload.as_bytes().len(),
         );
+
         head.extend_from_slice(&text[..place]);
         [
             head.into(),
@@ -377,7 +385,8 @@ impl Outlet {
         let outcome = self.sink.write_if(class, frames, || {
             let state = self.state.load(Ordering::Acquire);
             if state == PENDING {
-                // Runs under the sink's lock, so the join reply cannot be sent between the check and the hold.
+                // Runs under the sink's lock, so the join reply cannot be sent between the check
+                // and the hold.
                 held = Some(self.hold(frames));
             }
             state == OPEN
@@ -395,7 +404,8 @@ impl Outlet {
         Outcome::Taken
     }
 
-    /// Handles the client's leave: sends the reply, then `phx_close`. Returns `false` if the join had already ended.
+    /// Handles the client's leave: sends the reply, then `phx_close`. Returns `false` if the join
+    /// had already ended.
     pub fn leave(&self, reference: &Ref) -> bool {
         self.end(|| {
             vec![
@@ -423,6 +433,7 @@ impl Outlet {
                 &payload,
             )]
         });
+
         if let Some(owner) = self.owner.upgrade() {
             owner.join_failed(self.id);
         }
@@ -440,6 +451,7 @@ impl Outlet {
                 &payload,
             )]
         });
+
         if let Some(owner) = self.owner.upgrade() {
             owner.join_failed(self.id);
         }

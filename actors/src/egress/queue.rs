@@ -88,6 +88,7 @@ impl Queue {
             self.tail.clear();
             return;
         }
+
         self.seal_tail();
         while let Some(front) = self.frames.front_mut() {
             if written < front.len() {

@@ -40,6 +40,7 @@ impl<T: OfOutlet> Roster<T> {
             // Most rosters only ever have one member.
             self.members.reserve_exact(1);
         }
+
         self.members.push(member);
         if self.places.is_none() && self.members.len() > UNINDEXED_MAX {
             let places = (0..)
@@ -115,6 +116,7 @@ impl<T: OfOutlet> Roster<T> {
                 self.places = None;
             }
         }
+
         if self.members.is_empty() {
             // Free the allocation.
             *self = Self::default();

@@ -1,9 +1,12 @@
-//! The write side of a connection: bytes go to the kernel at once, and what it does not take waits in a bounded queue.
+//! The write side of a connection: bytes go to the kernel at once, and what it does not take waits
+//! in a bounded queue.
 //!
-//! Any task may write here directly, without passing through a mailbox. Order is preserved because no write bypasses a
-//! non-empty queue. The connection's own loop drains the queue when the socket becomes writable.
+//! Any task may write here directly, without passing through a mailbox. Order is preserved because
+//! no write bypasses a non-empty queue. The connection's own loop drains the queue when the socket
+//! becomes writable.
 //!
-//! The transport lies inside the sink, so a write to a connection that keeps up touches one allocation.
+//! The transport lies inside the sink, so a write to a connection that keeps up touches one
+//! allocation.
 
 mod closing;
 
@@ -146,7 +149,8 @@ impl Sink {
         self.write_if(class, parts, || true)
     }
 
-    /// Like [`Self::write`], but only if `still_wanted`, which runs under the same lock as the write.
+    /// Like [`Self::write`], but only if `still_wanted`, which runs under the same lock as the
+    /// write.
     pub fn write_if(
         self: &Arc<Self>,
         class: Class,
@@ -157,6 +161,7 @@ impl Sink {
         if inner.state != State::Open || !still_wanted() {
             return Outcome::Gone;
         }
+
         if let (Class::Stream | Class::Broadcast, [frames]) = (class, parts)
             && frames.len() <= LARGE_FRAME_BYTES
             && inner.may_write_now()
@@ -168,10 +173,12 @@ impl Sink {
             batch::add(self.clone(), frames.clone());
             return Outcome::Taken;
         }
+
         self.write_locked(&mut inner, class, parts)
     }
 
-    /// Runs `change` and writes the parts it returns under one lock, so no other write comes between them.
+    /// Runs `change` and writes the parts it returns under one lock, so no other write comes
+    /// between them.
     pub fn write_with(&self, class: Class, change: impl FnOnce() -> Vec<Bytes>) -> Outcome {
         let mut inner = self.inner.lock();
         let parts = change();
@@ -181,9 +188,9 @@ impl Sink {
         self.write_locked(&mut inner, class, &parts)
     }
 
-    /// Queues a reply, as one text frame, for the connection's loop to write after other ready tasks have run. This
-    /// batches output from many tasks, such as the acknowledgements of one producer's streams, into one write. `payload`
-    /// runs under the sink's lock.
+    /// Queues a reply, as one text frame, for the connection's loop to write after other ready
+    /// tasks have run. This batches output from many tasks, such as the acknowledgements of one
+    /// producer's streams, into one write. `payload` runs under the sink's lock.
     pub fn write_soon(&self, payload: impl FnOnce(&mut Vec<u8>)) -> Outcome {
         let mut inner = self.inner.lock();
         if inner.state != State::Open {
@@ -197,7 +204,8 @@ impl Sink {
         Outcome::Taken
     }
 
-    /// Queues all writes until [`Self::uncork`]. Called by the connection's loop around its own work.
+    /// Queues all writes until [`Self::uncork`]. Called by the connection's loop around its own
+    /// work.
     pub fn cork(&self) {
         self.inner.lock().corked = true;
     }
@@ -217,7 +225,8 @@ impl Sink {
         self.transport.descriptor()
     }
 
-    /// Ends this sink's part in a batch. `sent` is the result of its write, or `None` if that was not tried.
+    /// Ends this sink's part in a batch. `sent` is the result of its write, or `None` if that was
+    /// not tried.
     pub(super) fn end_batched(&self, frames: &Bytes, sent: Option<io::Result<usize>>) {
         let mut inner = self.inner.lock();
         inner.is_batched = false;
@@ -237,6 +246,7 @@ impl Sink {
         if let Err(refused) = self.admit(inner, class) {
             return refused;
         }
+
         let is_large = parts.iter().any(|part| part.len() > LARGE_FRAME_BYTES);
         let is_exempt =
             class == Class::Snapshot || is_large && inner.queued_bytes() <= self.limits.large_max;
@@ -274,6 +284,7 @@ impl Sink {
             }
             return Err(Outcome::Full);
         }
+
         Ok(())
     }
 
@@ -329,6 +340,7 @@ impl Sink {
             inner.waiting.take_if(|waiting| waiting.queue.bytes() == 0);
             (result, drained)
         };
+
         for call in drained {
             call();
         }
@@ -343,6 +355,7 @@ impl Sink {
         if inner.is_batched {
             return Ok(Flushed::Blocked);
         }
+
         while let Some(waiting) = inner
             .waiting
             .as_mut()
@@ -365,6 +378,7 @@ impl Sink {
                 }
             }
         }
+
         Ok(if inner.state == State::Open {
             Flushed::Empty
         } else {
@@ -426,9 +440,11 @@ impl Sink {
         {
             inner.waker = Some(context.waker().clone());
         }
+
         if inner.state != State::Open || self.transport.holds_back() {
             return Work::Now;
         }
+
         let unhurried = std::mem::take(&mut inner.unhurried);
         match inner.waiting.is_none() {
             true => Work::Nothing,

@@ -8,7 +8,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Writes what is possible without waiting.
     ///
     /// # Errors
-    /// `WouldBlock` when nothing can be written now; anything else means that the connection is dead.
+    /// `WouldBlock` when nothing can be written now; anything else means that the connection is
+    /// dead.
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
 
     /// Whether accepted bytes are still buffered, as with TLS. The connection's loop flushes them.

@@ -46,14 +46,17 @@ impl Erasure {
             });
             unless_gone(notified)?;
         }
+
         for accounts in all.chunks(ACCOUNTS_MAX) {
             self.end_open_tasks(accounts).await?;
             self.erase_tasks(TaskSelection::OfClients(accounts.to_vec()), erased)
                 .await?;
         }
+
         if !self.core.cluster.is_alone() {
             tokio::time::sleep(NOTICED_WITHIN).await;
         }
+
         for accounts in all.chunks(ACCOUNTS_MAX) {
             let clients = accounts.iter().copied().map(AgentId::from_bytes).collect();
             erased.files += self
@@ -63,9 +66,11 @@ impl Erasure {
                 .await?;
             self.erase_rows(accounts).await?;
         }
+
         if let Subject::User(user) = subject {
             self.delete_apps(*user).await?;
         }
+
         // The classes of a user's agents have become the user's.
         let classes = store.classes_of(subject.account()).await?;
         join_all(
@@ -76,6 +81,7 @@ impl Erasure {
         .await
         .into_iter()
         .try_for_each(unless_gone)?;
+
         for accounts in all.chunks(ACCOUNTS_MAX) {
             self.erase_figures(accounts, std::mem::take(&mut erased.capabilities))
                 .await?;
@@ -86,10 +92,12 @@ impl Erasure {
                     &money,
                 )
             })?;
+
             accounts
                 .iter()
                 .for_each(|id| self.core.notices.deleted(AgentId::from_bytes(*id)));
         }
+
         self.core.quotas.changed(owner);
         Ok(())
     }
@@ -115,6 +123,7 @@ impl Erasure {
         if accounts.contains(task.client.as_bytes()) {
             return self.cancel(task.id, "its client was deleted").await;
         }
+
         let Some(record) = task
             .queue
             .as_ref()
@@ -122,6 +131,7 @@ impl Erasure {
         else {
             return self.cancel(task.id, "its provider was deleted").await;
         };
+
         let release = Act::Release {
             delay_ms: None,
             message: None,
@@ -132,6 +142,7 @@ impl Erasure {
             .calls
             .call(task.provider.into(), task.id, Some(record.attempt), release)
             .await;
+
         match released {
             // The ban may have ended the claim first.
             Err(refusal)
@@ -157,6 +168,7 @@ impl Erasure {
             if removed.is_empty() {
                 break;
             }
+
             for (team, member) in removed {
                 let payload = Json::of(&serde_json::json!({ "agent_id": member }));
                 self.core
@@ -166,10 +178,12 @@ impl Erasure {
                 self.core.queues.hints.agent_changed(member);
             }
         }
+
         while pacer
             .run(store.erase_account_rows(accounts.to_vec()))
             .await?
         {}
+
         for account in accounts {
             store.erase_references(*account).await?;
         }
@@ -192,6 +206,7 @@ impl Erasure {
         {
             unless_gone(self.realtime.apps.delete(app.id).await)?;
         }
+
         // Deleting an app only marks its channels' history as expired, so purge that history now.
         let now = self.core.environment.now();
         let mut pacer = Pacer::new(&self.core.environment);
@@ -220,6 +235,7 @@ impl Erasure {
                 .into_iter()
                 .map(|(name, _)| name.into()),
         );
+
         let mut unused = Vec::new();
         for capability in capabilities {
             if !self.core.store.is_offered(normalized(&capability)).await? {

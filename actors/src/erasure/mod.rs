@@ -1,10 +1,10 @@
 //! Erases tasks, end users, agents and users.
 //!
-//! The store remembers an erasure from its first transaction, which also shuts its accounts out. Every later step may be
-//! repeated, so any node can finish it.
+//! The store remembers an erasure from its first transaction, which also shuts its accounts out.
+//! Every later step may be repeated, so any node can finish it.
 //!
-//! Afterwards, the embedded store compacts its journal and empties its write-ahead log. On PostgreSQL, deleting a stream
-//! overwrites its records in the journals.
+//! Afterwards, the embedded store compacts its journal and empties its write-ahead log. On
+//! PostgreSQL, deleting a stream overwrites its records in the journals.
 
 mod accounts;
 mod tasks;
@@ -68,6 +68,7 @@ fn blocked(
             .iter()
             .map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")),
     );
+
     steps.extend(
         payment_channels
             .iter()
@@ -78,6 +79,7 @@ fn blocked(
             format!("debit or transfer the balance of {amount} in account {id}")
         }),
     );
+
     Refusal::saying(
         ErrorCode::ErasureBlocked,
         format!("{reason}: {}", steps.join("; ")),
@@ -119,6 +121,7 @@ impl Erasure {
                 &money,
             )
         })?;
+
         self.core
             .notices
             .credentials_ended(&revoked, "account deleted");
@@ -176,6 +179,7 @@ impl Erasure {
                         .delete_schedules(ScheduleSelection::Of(owner.clone()))
                 };
                 schedules = delete_schedules().await?;
+
                 // A schedule starts tasks, and an open task may declare a schedule.
                 loop {
                     self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased)
@@ -184,6 +188,7 @@ impl Erasure {
                         break;
                     }
                 }
+
                 erased.files = self
                     .core
                     .files
@@ -194,6 +199,7 @@ impl Erasure {
                 Box::pin(self.erase_accounts(subject, &mut erased)).await?
             }
         }
+
         self.core.store.end_erasure(subject.clone()).await?;
         self.core.journals.clear().await?;
         Ok(ErasedCounts {

@@ -62,6 +62,7 @@ impl Erasure {
                     .await?,
             )?;
         }
+
         self.core.store.index_responses().await?;
         self.erase_tasks(TaskSelection::One(task.id), &mut Erased::default())
             .await?;
@@ -102,6 +103,7 @@ impl Erasure {
                 }
             }
         }
+
         Ok(())
     }
 

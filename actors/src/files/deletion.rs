@@ -69,7 +69,8 @@ impl Files {
         .await
     }
 
-    /// A file that cannot be deleted from the bucket is due again later, and does not keep the others.
+    /// A file that cannot be deleted from the bucket is due again later, and does not keep the
+    /// others.
     pub(super) async fn delete(&self, files: &[StoredFile]) -> StoreResult<()> {
         let (mut emptied, mut failure): (Vec<_>, _) = (
             files.iter().filter(|file| !file.is_in_bucket).collect(),
@@ -83,17 +84,20 @@ impl Files {
                     .map(|file| self.delete_objects(file, BUCKET_REQUESTS_MAX / some.len())),
             )
             .await;
+
             for (file, result) in some.iter().zip(results) {
                 match result {
                     Ok(()) => emptied.push(file),
                     Err(error) => failure = Some(error),
                 }
             }
+
             // The bucket is probably out of reach.
             if emptied.len() == before {
                 break;
             }
         }
+
         self.delete_rows(&emptied).await?;
         self.context
             .quotas
@@ -121,12 +125,14 @@ impl Files {
             let (some, rest) = files.split_at(files.iter().take_while(fits).count().max(1));
             let ids: Vec<FileId> = some.iter().map(|file| file.id).collect();
             let mut pacer = Pacer::new(&self.context.environment);
+
             while !pacer
                 .run(self.context.store.delete_file_rows(ids.clone()))
                 .await?
             {}
             files = rest;
         }
+
         Ok(())
     }
 }

@@ -14,7 +14,8 @@ use crate::ports::store::files::{Attachment, FileParty, FileReader, TaskScope};
 /// A new task is stored within this time after its files were attached, or not at all.
 const STORED_WITHIN_MS: i64 = 600_000;
 
-/// A party who works on a task, and so reads its history, its children and the steps of the tasks that it retries.
+/// A party who works on a task, and so reads its history, its children and the steps of the tasks
+/// that it retries.
 #[must_use]
 pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
     let earlier = task
@@ -27,6 +28,7 @@ pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
         conversation: task.turn_of(),
         external_client: task.external_client.clone(),
     };
+
     FileReader {
         party,
         task: Some(scope),
@@ -49,6 +51,7 @@ pub async fn attach(
     if files.len() > limit.value {
         return Err(limit.refusal(ErrorCode::LimitReached));
     }
+
     let stored_by = context.environment.now().plus_ms(STORED_WITHIN_MS);
     match context
         .store
@@ -68,7 +71,8 @@ pub async fn attach(
     }
 }
 
-/// For a `file` part or an output. Does nothing unless the agent has the task, since the write is then refused.
+/// For a `file` part or an output. Does nothing unless the agent has the task, since the write is
+/// then refused.
 pub async fn attach_output(
     context: &Context,
     worker: AgentId,
@@ -79,6 +83,7 @@ pub async fn attach_output(
     if files.is_empty() {
         return Ok(());
     }
+
     let attaching = async {
         let task = context.store.task_without_input(task).await?;
         let has_had_it = task
@@ -88,6 +93,7 @@ pub async fn attach_output(
         if task.status.is_final() || task.provider != worker && !has_had_it {
             return Ok(());
         }
+
         attach(
             context,
             task.id,
@@ -96,6 +102,7 @@ pub async fn attach_output(
         )
         .await
     };
+
     // Boxed, since few documents have files and each chunk's future would grow.
     Box::pin(attaching).await
 }

@@ -1,4 +1,5 @@
-//! Gives readers the files that arrived inline as the `data:` URLs that were sent, as released programs expect.
+//! Gives readers the files that arrived inline as the `data:` URLs that were sent, as released
+//! programs expect.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
@@ -13,8 +14,8 @@ use muster_protocol::tasks::record::Task;
 use super::Files;
 
 impl Files {
-    /// Makes a part inline again, if it arrived so and fits into `room` bytes. Returns whether it did.
-    /// A file that is deleted or damaged stays a reference, and reading that says why.
+    /// Makes a part inline again, if it arrived so and fits into `room` bytes. Returns whether it
+    /// did. A file that is deleted or damaged stays a reference, and reading that says why.
     pub async fn inline_part(&self, part: &mut Part, room: &mut u64) -> Result<bool, Refusal> {
         let Some(Reference {
             file,
@@ -23,6 +24,7 @@ impl Files {
         else {
             return Ok(false);
         };
+
         part.set("url", &Reference::to(file).to_string());
         let found = if *room == 0 {
             None
@@ -32,6 +34,7 @@ impl Files {
         let Some(file) = found.filter(|file| encoded_bytes(file.size) <= *room) else {
             return Ok(false);
         };
+
         let mut content = Vec::with_capacity(file.size as usize);
         for number in 0..file.piece_count() {
             match self.piece(&file, number).await {
@@ -39,6 +42,7 @@ impl Files {
                 piece => content.extend_from_slice(&piece?),
             }
         }
+
         *room -= encoded_bytes(file.size);
         part.set("url", &DataUrl { header, content }.encode());
         part.set("file_id", &file.id);

@@ -1,20 +1,24 @@
-//! Files' bytes, in the store or in a bucket. Who may upload and read them is decided in `tasks::files`.
+//! Files' bytes, in the store or in a bucket. Who may upload and read them is decided in
+//! `tasks::files`.
 //!
-//! A file has no count of its holders. Whatever may have left it without one makes it *due*, and a job then looks.
+//! A file has no count of its holders. Whatever may have left it without one makes it *due*, and a
+//! job then looks.
 //!
 //! # Layout
 //! * `upload`: writes a file; `inline`: stores `data:` URLs, and writes them again
 //! * [`holding`]: lets tasks hold files; `deletion`: deletes those that none holds
 //!
 //! # Invariants
-//! * A file's record is stored before its first piece and deleted after its last, so a job can find whatever a killed
-//!   node left behind.
-//! * Files are attached to a task in a separate transaction, before the task, chunk or output that refers to them is
-//!   stored. If the task is never stored, the attachment stops counting after ten minutes.
+//! * A file's record is stored before its first piece and deleted after its last, so a job can find
+//!   whatever a killed node left behind.
+//! * Files are attached to a task in a separate transaction, before the task, chunk or output that
+//!   refers to them is stored. If the task is never stored, the attachment stops counting after ten
+//!   minutes.
 //! * The permission check and the signing of URLs must find the same references, so both use
 //!   `protocol/src/files/references.rs`.
-//! * A turn stores an inline file as a reference, followed by `#` and the header of the `data:` URL. Code that sends an
-//!   input or a turn to a client must restore the URL with `TaskQueries::with_input` or `Conversations::present`.
+//! * A turn stores an inline file as a reference, followed by `#` and the header of the `data:`
+//!   URL. Code that sends an input or a turn to a client must restore the URL with
+//!   `TaskQueries::with_input` or `Conversations::present`.
 
 mod deletion;
 pub mod holding;
@@ -108,6 +112,7 @@ impl Files {
         if let Some(content) = stored.and_then(|stored| pieces::decode(file, number, &stored)) {
             return Ok(content);
         }
+
         self.context
             .store
             .file(file.id, None)

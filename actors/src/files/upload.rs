@@ -1,4 +1,5 @@
-//! Writes a file piece by piece. Its record comes first, so whatever a killed node leaves behind falls due.
+//! Writes a file piece by piece. Its record comes first, so whatever a killed node leaves behind
+//! falls due.
 
 use bytes::Bytes;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -129,6 +130,7 @@ impl Upload<'_> {
                 self.write_piece().await.map_err(unless_discarded)?;
             }
         }
+
         Ok(())
     }
 
@@ -142,6 +144,7 @@ impl Upload<'_> {
             number,
             std::mem::take(&mut self.unwritten),
         ));
+
         let piece = NewPiece {
             number,
             end: self.file.size,
@@ -155,6 +158,7 @@ impl Upload<'_> {
                 .await?;
             return files.bucket()?.put(id, number, stored).await;
         }
+
         let _permit = files.piece_writes.acquire().await;
         files
             .context
@@ -174,6 +178,7 @@ impl Upload<'_> {
         if !self.unwritten.is_empty() {
             self.write_piece().await.map_err(unless_discarded)?;
         }
+
         let file = StoredFile {
             sha256: std::mem::take(&mut self.hash).finalize().into(),
             ..self.file.clone()

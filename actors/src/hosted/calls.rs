@@ -18,7 +18,8 @@ use super::jobs::store_unavailable;
 use super::requests::Requests;
 use crate::ports::store::ClassOwner;
 
-/// Keeps the calls of one caller in their order until they are sent, although each runs in a task of its own.
+/// Keeps the calls of one caller in their order until they are sent, although each runs in a task
+/// of its own.
 #[derive(Default)]
 pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
 
@@ -73,6 +74,7 @@ impl Calls {
         if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
             *from = format_smolstr!("{caller}");
         }
+
         let owner = self
             .classes
             .get(&caller.class)
@@ -97,6 +99,7 @@ impl Calls {
                 });
             }
         }
+
         let mut answering = self
             .requests
             .send_in_order(&call.key, call.inquiry, Some(place))
@@ -105,6 +108,7 @@ impl Calls {
         let mut head = None;
         let mut value = None;
         let mut body = Vec::new();
+
         loop {
             match answering.next().await {
                 part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > most => {

@@ -1,4 +1,5 @@
-//! Claims queued tasks for a hosted agent. Its stand-in counts as one worker, however many hosts serve its class.
+//! Claims queued tasks for a hosted agent. Its stand-in counts as one worker, however many hosts
+//! serve its class.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
     let mut claims = HashMap::<(TaskId, u32), CancellationToken>::new();
     let mut slots = 0;
     let mut reads_records = false;
+
     while !stand_in.ended.is_cancelled() || !claims.is_empty() || slots > 0 {
         let may_claim = !stand_in.ended.is_cancelled()
             && (slots > 0 || marketplace.handovers.may_claim(key).await);
@@ -44,6 +46,7 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
             slots = wanted;
             reads_records = reads_now;
         }
+
         match tokio::time::timeout(RETRY_DELAY, events.recv()).await {
             Ok(Some(WorkerEvent::Assigned(job))) => {
                 let stand_in = stand_in.clone();
@@ -52,6 +55,7 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
                     .entry((job.id, job.work.attempt))
                     .or_default()
                     .clone();
+
                 runtime::spawn(async move {
                     let _over = over.clone().drop_guard();
                     let Some(task) = job.task() else { return };
@@ -75,12 +79,14 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
             Ok(None) => return,
             Err(_) => {}
         }
+
         claims.retain(|_, over| !over.is_cancelled());
     }
 }
 
 impl StandIn {
-    /// An instance may run on any of its class's hosts, so it reads step records only if all of them do.
+    /// An instance may run on any of its class's hosts, so it reads step records only if all of
+    /// them do.
     pub(super) fn filter(&self) -> WorkFilter {
         let offers = self
             .marketplace
@@ -97,7 +103,8 @@ impl StandIn {
         }
     }
 
-    /// The lowest `task_slots` among hosts accepting work, capped at half the instance's in-flight event limit.
+    /// The lowest `task_slots` among hosts accepting work, capped at half the instance's in-flight
+    /// event limit.
     fn slots(&self) -> usize {
         let marketplace = &self.marketplace;
         let offers = marketplace
@@ -125,6 +132,7 @@ impl StandIn {
             delay_ms: Some(1_000),
             message: None,
         };
+
         let tried = async {
             let ended = self
                 .try_once(
@@ -138,6 +146,7 @@ impl StandIn {
             }
             Ok::<_, Refusal>(ended)
         };
+
         let act = match tried.await {
             Ok(Ok(ending)) => usual.act(
                 ending
@@ -151,12 +160,14 @@ impl StandIn {
             Err(refusal) if refusal.code.retryable() => Ok(release),
             Err(refusal) => usual.act(refused(&refusal)),
         };
+
         let Ok(act) = act else { return };
         let report = || {
             core.queues
                 .calls
                 .call(caller, task.id, Some(attempt), act.clone())
         };
+
         while report()
             .await
             .is_err_and(|refusal| refusal.code.retryable())

@@ -1,8 +1,9 @@
-//! This node's cache of the owner and access rule of each agent class. Whoever was admitted under a former owner or a
-//! more open rule is cut off when the cache learns of the change.
+//! This node's cache of the owner and access rule of each agent class. Whoever was admitted under a
+//! former owner or a more open rule is cut off when the cache learns of the change.
 //!
-//! A transfer or deletion first gives the class to nobody and waits until every node has cut off its hosts, clients and
-//! calls. So nothing that the former owner has begun can reach the new owner's code.
+//! A transfer or deletion first gives the class to nobody and waits until every node has cut off
+//! its hosts, clients and calls. So nothing that the former owner has begun can reach the new
+//! owner's code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::runtime::cache::Cache;
 
 /// Cache lifetime.
 const FRESH_MS: u64 = 1_000;
-/// A class that is evicted would miss its next change, so this is far above what a node serves at once.
+/// A class that is evicted would miss its next change, so this is far above what a node serves at
+/// once.
 const CLASSES_MAX: usize = 1 << 20;
 const NOBODY: ClassOwner = [0; 16];
 /// Longer than a node takes to refresh its cache of classes and then to check its hosts.
@@ -53,7 +55,8 @@ impl Classes {
         }
     }
 
-    /// Returns a class if it was ever hosted or reserved. Serves a stale entry while the store is unavailable.
+    /// Returns a class if it was ever hosted or reserved. Serves a stale entry while the store is
+    /// unavailable.
     ///
     /// # Errors
     /// The store is unavailable and the class is not cached.
@@ -66,9 +69,11 @@ impl Classes {
             *at_ms = if is_fresh { *at_ms } else { now_ms };
             class.clone()
         });
+
         if is_fresh {
             return Ok(known);
         }
+
         match self.context.store.agent_class(name.into()).await {
             Ok(class) => {
                 self.update(name, class.clone());
@@ -93,6 +98,7 @@ impl Classes {
         if !is_same_owner {
             self.requests.fail_class(name);
         }
+
         if !is_same_owner || now.is_some_and(|(_, access)| access > before.access) {
             self.seats.close_class(name);
         }
@@ -105,6 +111,7 @@ impl Classes {
         if names.is_empty() {
             return;
         }
+
         let classes = self.clone();
         runtime::spawn(async move {
             for name in names {
@@ -121,8 +128,8 @@ impl Classes {
         self.context.store.classes_of(owner).await
     }
 
-    /// `owner` may be an agent's id: the class then goes to that agent's user, if it has one. With `keep_access`,
-    /// instances that change their owner stay behind the access rule that they had.
+    /// `owner` may be an agent's id: the class then goes to that agent's user, if it has one. With
+    /// `keep_access`, instances that change their owner stay behind the access rule that they had.
     pub async fn assign(
         &self,
         name: SmolStr,
@@ -143,6 +150,7 @@ impl Classes {
                 {}
             }
         }
+
         self.set_owner(
             name,
             owner,
@@ -165,11 +173,13 @@ impl Classes {
                 .ok_or(StoreError::NotFound)?,
         )
         .await?;
+
         while store
             .purge_class(name.clone(), ROWS_PER_TRANSACTION)
             .await?
             > 0
         {}
+
         self.update(&name, None);
         Ok(())
     }

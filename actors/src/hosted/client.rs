@@ -60,6 +60,7 @@ impl Client {
             sizes,
             credential,
         } = newcomer;
+
         let client = Arc::new_cyclic(|myself| Self {
             seat: Seat::new(
                 hosted.relay.number(),
@@ -75,8 +76,10 @@ impl Client {
             unsent_state: Mutex::default(),
             seats: hosted.seats.clone(),
         });
+
         hosted.core.metrics.sockets.inc();
         let (principal, place) = credential.unzip();
+
         // Register anonymous clients too, so that idle sweeps and draining cover them.
         let principal = principal.unwrap_or_else(|| Principal {
             credential: CredentialId::from_bytes([0; 16]),
@@ -89,6 +92,7 @@ impl Client {
             address: Some(address),
             tenant: Tenant::Anonymous(address),
         });
+
         let connection: Weak<Self> = Arc::downgrade(&client);
         let _once = client.registered.set(
             hosted
@@ -194,7 +198,8 @@ impl Connection for Client {
     fn end_if_idle(&self, now_ms: u64) {
         let timeout_ms = self.limits().socket_idle_timeout_ms;
         if !self.seats.may_read(&self.seat) {
-            // A client paused by backpressure is not idle. It is still pinged, since a write detects a dead peer.
+            // A client paused by backpressure is not idle. It is still pinged, since a write
+            // detects a dead peer.
             self.life.heard(now_ms.saturating_sub(timeout_ms / 2));
         }
         if self.life.is_idle(&self.sink, now_ms, timeout_ms) {

@@ -1,8 +1,9 @@
 //! Moves instances between owners when cluster membership changes.
 //!
-//! The store's epochs make a move safe; the handover hides it from clients. For a while after each change, a node
-//! delays starting an instance until the former owner has stopped it and all edges have reattached their clients, so
-//! that no handler is interrupted and no client misses a broadcast.
+//! The store's epochs make a move safe; the handover hides it from clients. For a while after each
+//! change, a node delays starting an instance until the former owner has stopped it and all edges
+//! have reattached their clients, so that no handler is interrupted and no client misses a
+//! broadcast.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -98,11 +99,13 @@ impl Handovers {
                     deadline_ms = now_ms() + BEHIND_MS;
                 }
             }
+
             if is_done {
                 break;
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+
         // An isolated node would steal instances from nodes that are alive but unreachable.
         let is_isolated = self.relay.context.cluster.members().borrow().isolated;
         !is_isolated && self.relay.owns(key)

@@ -1,4 +1,5 @@
-//! The session of a host, a process that runs the code of some classes. It survives a brief disconnection.
+//! The session of a host, a process that runs the code of some classes. It survives a brief
+//! disconnection.
 
 mod incoming;
 
@@ -25,20 +26,24 @@ use crate::runtime::span;
 
 /// Grace period for a disconnected host to reconnect.
 const RESUME_WITHIN: Duration = Duration::from_secs(2);
-/// Interval of acknowledgements to the host, which double as heartbeats. Hosts are checked every 500 ms; this is a
-/// little under three checks, so that a late one does not push the next heartbeat to the fourth.
+/// Interval of acknowledgements to the host, which double as heartbeats. Hosts are checked every
+/// 500 ms; this is a little under three checks, so that a late one does not push the next heartbeat
+/// to the fourth.
 const ACK_EVERY_MS: u64 = 1_400;
 /// A host silent for this long is considered dead or hung.
 const SILENT_MS: u64 = 8_000;
-/// A host that sends but reads nothing for this long is broken; its backlog would grow without bound.
+/// A host that sends but reads nothing for this long is broken; its backlog would grow without
+/// bound.
 const STALLED_MS: u64 = 30_000;
 /// Reading from a host pauses while its instances have this many bytes unprocessed.
 const PENDING_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A host with this backlog gets no new instances: each may bring a database.
 const CROWDED_BYTES: usize = 64 * 1024 * 1024;
-/// A backlog beyond this and one database ends the session. Events pause much earlier, so the host is asking without reading.
+/// A backlog beyond this and one database ends the session. Events pause much earlier, so the host
+/// is asking without reading.
 const WAITING_BYTES_MAX: usize = 2 * CROWDED_BYTES;
-/// Each instance may always use 1/n of the host's event limit, since the others may be waiting for it.
+/// Each instance may always use 1/n of the host's event limit, since the others may be waiting for
+/// it.
 const RESERVE_PART: usize = 100;
 
 pub(super) struct Host {
@@ -158,6 +163,7 @@ impl Host {
             access: class.access.min(Access::Credential),
             ..class.clone()
         };
+
         let state = self.state.lock();
         Offer {
             session: self.session.clone(),
@@ -192,6 +198,7 @@ impl Host {
             };
             state.starts.insert(number, start);
         }
+
         has_room
     }
 
@@ -201,6 +208,7 @@ impl Host {
         let Some(start) = state.starts.get_mut(&number) else {
             return;
         };
+
         match order {
             HostOrder::Event(frame) => {
                 start.events += 1;
@@ -228,6 +236,7 @@ impl Host {
             HostOrder::Leave => state.remove(number),
             HostOrder::Place(_) => {}
         }
+
         self.advance(guard);
     }
 
@@ -251,6 +260,7 @@ impl Host {
             .starts
             .iter()
             .filter(|(_, start)| start.owner == *node);
+
         for number in theirs.map(|(number, _)| *number).collect::<Vec<_>>() {
             state.remove(number);
             state.link.send(
@@ -262,6 +272,7 @@ impl Host {
                 .text(),
             );
         }
+
         self.advance(state);
     }
 
@@ -294,7 +305,8 @@ impl Host {
         }
     }
 
-    /// Runs after each state change: resumes paused instances, writes pending frames and completes a drain.
+    /// Runs after each state change: resumes paused instances, writes pending frames and completes
+    /// a drain.
     fn advance(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
         let state = &mut *guard;
         let most =
@@ -303,6 +315,7 @@ impl Host {
             state.line.iter().for_each(|line| line.sink.kill());
             return self.lose_locked(guard);
         }
+
         if state.link.has_room() {
             let resumed = state
                 .paused
@@ -314,9 +327,11 @@ impl Host {
                 self.notify_owner(state, number, HostNews::Room(true));
             }
         }
+
         let Some(sink) = state.line.as_ref().map(|line| &line.sink) else {
             return;
         };
+
         while state.link.has_more()
             && sink.is_drained()
             && let Some(frame) = state.link.next_frame()
@@ -324,6 +339,7 @@ impl Host {
             // Coalesces the frames of many instances into one write.
             sink.write_soon(|out| out.extend_from_slice(frame.as_bytes()));
         }
+
         if !state.link.has_more() {
             if let Some(code) = state
                 .drains_with
@@ -343,12 +359,14 @@ impl Host {
         }
     }
 
-    /// Attaches a connection; `resumes` is the host's received frame count. Returns `false` if it cannot resume.
+    /// Attaches a connection; `resumes` is the host's received frame count. Returns `false` if it
+    /// cannot resume.
     pub fn attach(self: &Arc<Self>, line: &Arc<Line>, resumes: Option<u64>) -> bool {
         let mut state = self.state.lock();
         if state.is_lost || resumes.is_some_and(|got| !state.link.acknowledged(got)) {
             return false;
         }
+
         line.belong_to(self);
         state.link.begin_anew();
         line.write(&ToHost::Welcome {
@@ -360,6 +378,7 @@ impl Host {
             database_bytes_max: self.sizes.database_bytes_max,
             tunnels: self.tunnels.is_some(),
         });
+
         state.lines += 1;
         state.progress.1 = self.hosts.relay.context.environment.monotonic_ms();
         state.awaits_sink = false;
@@ -367,6 +386,7 @@ impl Host {
         if let Some(former) = state.line.replace(line.clone()) {
             former.sink.kill();
         }
+
         self.advance(state);
         self.hosts.announce();
         true
@@ -386,16 +406,19 @@ impl Host {
         if !state.is_on(line) {
             return;
         }
+
         state.line = None;
         if state.drains_with.is_some() && state.starts.is_empty() {
             return self.lose_locked(state);
         }
-        // Pause the instances so that new events queue there. Sent to a host that may be dead, they would count as
-        // interrupted.
+
+        // Pause the instances so that new events queue there. Sent to a host that may be dead, they
+        // would count as interrupted.
         state.paused = state.starts.keys().copied().collect();
         for number in &state.paused {
             self.notify_owner(&state, *number, HostNews::Room(false));
         }
+
         let host = self.clone();
         let lines = state.lines;
         drop(state);
@@ -430,16 +453,19 @@ impl Host {
         let Some(line) = state.line.clone() else {
             return;
         };
+
         if !is_read {
             line.heard();
         }
         if !is_read || state.link.has_room() || state.link.acked() != state.progress.0 {
             state.progress = (state.link.acked(), now_ms);
         }
+
         if line.silent_ms(now_ms) >= SILENT_MS || now_ms >= state.progress.1 + STALLED_MS {
             line.sink.kill();
             return self.lose_locked(state);
         }
+
         if now_ms >= state.acked_at_ms + ACK_EVERY_MS {
             state.acked_at_ms = now_ms;
             state.acknowledge();
@@ -447,7 +473,8 @@ impl Host {
         }
     }
 
-    /// Closes the connection if the operator has transferred or deleted one of its classes, on any node.
+    /// Closes the connection if the operator has transferred or deleted one of its classes, on any
+    /// node.
     async fn check_classes(self: Arc<Self>, line: Arc<Line>) {
         for Class { class: name, .. } in &self.classes {
             if let Ok(class) = self.hosts.calls.classes.get(name).await

@@ -68,6 +68,7 @@ impl Line {
             hosted: hosted.clone(),
             identity,
         });
+
         hosted.core.metrics.sockets.inc();
         let connection: Weak<Self> = Arc::downgrade(&line);
         let registered =
@@ -122,6 +123,7 @@ impl Line {
         {
             return;
         }
+
         let owners = self.identity.owners();
         let most = hosted.core.limits.hosted_classes_per_owner_max;
         for frame::Class {
@@ -165,6 +167,7 @@ impl Line {
                 }
             }
         }
+
         if let Some(taken) = hello
             .classes
             .iter()
@@ -176,12 +179,14 @@ impl Line {
             );
             return self.close(CloseCode::ForeignClass, &why);
         }
+
         let Ok(sizes) = hosted.sizes().await else {
             return self.close(
                 CloseCode::Overloaded,
                 "the store is unavailable. Reconnect later",
             );
         };
+
         let host = Host::new(&hosted.hosts, self.identity.clone(), hello, sizes);
         hosted.hosts.add(&host);
         host.attach(self, None);
@@ -208,7 +213,8 @@ impl Connection for Line {
                 let hosted = self.hosted.clone();
                 let host = host.clone();
                 span::spawn(async move {
-                    // With no other node to move to, keep the host until it has seen its clients' close events.
+                    // With no other node to move to, keep the host until it has seen its clients'
+                    // close events.
                     if hosted.core.cluster.others().is_empty() {
                         hosted.seats.emptied().await;
                     }

@@ -98,6 +98,7 @@ impl Hosts {
             }
             return;
         };
+
         let is_taken = host.is_some_and(|host| host.reserve(start, owner, &key));
         self.announced.lock().is_outdated = true;
         if !is_taken {
@@ -127,6 +128,7 @@ impl Hosts {
             .iter()
             .map(|offer| offer.awake)
             .sum();
+
         self.relay
             .context
             .metrics

@@ -1,5 +1,5 @@
-//! The instances that this node owns, and the actor that runs each while it is awake. A sleeping instance is plain
-//! data, and is dropped once it has no clients.
+//! The instances that this node owns, and the actor that runs each while it is awake. A sleeping
+//! instance is plain data, and is dropped once it has no clients.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -125,6 +125,7 @@ impl Instances {
                 self.relay.context.limits.clone(),
                 is_owned,
             ));
+
             Arc::new(Slot {
                 key: key.clone(),
                 inbox: Inbox::new(usize::MAX),
@@ -160,13 +161,15 @@ impl Instances {
     }
 
     fn push(self: &Arc<Self>, slot: &Arc<Slot>, input: Input) {
-        // An inbox is closed under the `slots` lock, so only inputs that nobody waits for can find it closed.
+        // An inbox is closed under the `slots` lock, so only inputs that nobody waits for can find
+        // it closed.
         if slot.inbox.push_always(input).is_err() {
             return;
         }
         if slot.has_actor.swap(true, Ordering::SeqCst) {
             return;
         }
+
         let instances = self.clone();
         let slot = slot.clone();
         runtime::spawn(async move {
@@ -180,6 +183,7 @@ impl Instances {
             let Some(supervisor) = awake.instances.awake.supervisor() else {
                 return;
             };
+
             if let Err(error) = Actor::spawn_linked(None, InstanceActor, awake, supervisor).await {
                 tracing::error!(%error, "cannot wake a hosted agent");
             }
@@ -198,20 +202,24 @@ struct Awake {
 }
 
 impl Drop for Awake {
-    /// If the actor stops abnormally, disconnects all clients; the next client restarts the instance.
+    /// If the actor stops abnormally, disconnects all clients; the next client restarts the
+    /// instance.
     fn drop(&mut self) {
         if let Some((_, alarm)) = &self.alarm {
             alarm.abort();
         }
+
         if self.has_ended {
             return;
         }
+
         self.instances.slots.write().remove(&self.slot.key);
         let instances = self.instances.clone();
         let slot = self.slot.clone();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
+
         // Spawned because a second panic during unwinding would abort the node.
         runtime.spawn(async move {
             let mut instance = slot.instance(&instances);
@@ -222,6 +230,7 @@ impl Drop for Awake {
                     .into_iter()
                     .flat_map(|input| instance.take(input, 0)),
             );
+
             for effect in effects {
                 if let Effect::Send(node, relayed) = effect {
                     instances.relay.send(&node, relayed);
@@ -246,7 +255,8 @@ impl Awake {
         }
     }
 
-    /// Performs or starts an effect. Returns an input that the instance must handle before any other.
+    /// Performs or starts an effect. Returns an input that the instance must handle before any
+    /// other.
     fn perform(&mut self, effect: Effect) -> Option<Input> {
         let Instances {
             offers, handovers, ..
@@ -274,6 +284,7 @@ impl Awake {
                 });
             }
         }
+
         None
     }
 
@@ -298,6 +309,7 @@ impl Awake {
         else {
             return;
         };
+
         let now_ms = self.instances.relay.context.environment.monotonic_ms();
         let pause = Duration::from_millis(due_ms.saturating_sub(now_ms).max(1));
         let alarm = myself.send_after(pause, || Wake::Tick).abort_handle();
@@ -312,6 +324,7 @@ impl Awake {
         if !slot.instance(&self.instances).is_asleep() {
             return;
         }
+
         if slot.instance(&self.instances).is_over() {
             let mut slots = self.instances.slots.write();
             if !slot.inbox.close_if_empty() {
@@ -319,13 +332,16 @@ impl Awake {
             }
             slots.remove(&slot.key);
         }
+
         slot.shrink();
         slot.inbox.detach();
         slot.has_actor.store(false, Ordering::SeqCst);
+
         // An input may have arrived while `has_actor` was still set.
         if !slot.inbox.is_empty() && !slot.has_actor.swap(true, Ordering::SeqCst) {
             return slot.inbox.attach(myself.clone());
         }
+
         self.has_ended = true;
         myself.stop(None);
     }
@@ -356,11 +372,13 @@ impl Actor for InstanceActor {
         if awake.has_ended {
             return Ok(());
         }
+
         let mut inputs = awake.slot.inbox.take();
         if matches!(wake, Wake::Tick) {
             awake.alarm = None;
             inputs.push(Input::Time);
         }
+
         // Boxed, or every idle actor would reserve memory for this future.
         Box::pin(async {
             for input in inputs {
@@ -368,10 +386,12 @@ impl Actor for InstanceActor {
             }
         })
         .await;
+
         let receipt = awake.slot.instance(&awake.instances).receipt();
         if let Some(receipt) = receipt {
             awake.perform(receipt);
         }
+
         awake.set_alarm(&myself);
         awake.stop_if_asleep(&myself);
         Ok(())

@@ -22,7 +22,8 @@ use crate::runtime::cache::Cache;
 
 /// Retry delay after a failed store write.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Concurrent claims and state reads. When a host or node joins, all instances could otherwise flood the store.
+/// Concurrent claims and state reads. When a host or node joins, all instances could otherwise
+/// flood the store.
 const LOADS_MAX: usize = 64;
 const CLASSES_MAX: usize = 65_536;
 /// How long a class's cached owner is used before it is read again.
@@ -97,6 +98,7 @@ impl Jobs {
                         .map_or(0, |state| state.as_bytes().len());
                     quotas.add(owner, page_bytes + state_bytes);
                 }
+
                 let is_saved =
                     retry_until_stored(|| store.save_instance(key.clone(), epoch, change.clone()))
                         .await;
@@ -119,6 +121,7 @@ impl Jobs {
                 };
             }
         };
+
         loaded.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read a hosted agent's state; retrying");
             Outcome::Away
@@ -134,6 +137,7 @@ impl Jobs {
             quotas,
             ..
         } = &*self.relay.context;
+
         let _permit = self.loads.acquire().await;
         let has_room = quotas
             .admit(self.quota_owner(&key.class).await?, 0)
@@ -144,6 +148,7 @@ impl Jobs {
         } else {
             0
         };
+
         match store
             .claim_instance(key.clone(), environment.now(), most)
             .await
@@ -166,6 +171,7 @@ impl Jobs {
         {
             return Ok(owner);
         }
+
         let owner = self
             .relay
             .context
@@ -203,6 +209,7 @@ impl Jobs {
             ending,
             most,
         };
+
         let set = self.relay.context.store.set_timer(key, epoch, new).await;
         self.timers.wake();
         match set {
@@ -226,6 +233,7 @@ impl Jobs {
             .store
             .timers(key, id, skip, TIMERS_PER_ANSWER + 1)
             .await?;
+
         let mut bytes = 0;
         let fits = |timer: &&Timer| {
             bytes += timer.payload.as_bytes().len();
@@ -236,6 +244,7 @@ impl Jobs {
             .take(TIMERS_PER_ANSWER)
             .take_while(fits)
             .count();
+
         Ok(Json::of(&Page {
             list: &timers[..count],
             more: count < timers.len(),

@@ -1,8 +1,8 @@
 //! Connects hosted agents to the marketplace.
 //!
-//! While any host serves the class, the node that owns the instance stands in for the agent: it joins the agent's
-//! topics like any client and forwards their events to the code. Each task is thus started once, however many hosts
-//! share the key.
+//! While any host serves the class, the node that owns the instance stands in for the agent: it
+//! joins the agent's topics like any client and forwards their events to the code. Each task is
+//! thus started once, however many hosts share the key.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -35,7 +35,8 @@ use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 use crate::runtime;
 use crate::services::Core;
 
-/// Notices queued for the agent's code. Further ones stay in the connection, whose slow-consumer rules apply.
+/// Notices queued for the agent's code. Further ones stay in the connection, whose slow-consumer
+/// rules apply.
 const WAITING_MAX: usize = 1_000;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The Phoenix ref of joins; pushes use `JOIN + 1`.
@@ -53,7 +54,8 @@ pub(super) struct Marketplace {
 
 pub(super) struct Running {
     pub key: Key,
-    /// Set while the task runs again after an interruption; see [`muster_protocol::tasks::lifecycle::suspects`].
+    /// Set while the task runs again after an interruption; see
+    /// [`muster_protocol::tasks::lifecycle::suspects`].
     pub suspect_limit: Option<u32>,
 }
 
@@ -83,7 +85,8 @@ impl Marketplace {
         }
     }
 
-    /// Starts and stops stand-ins to match the current hosts and the instances that this node `owns`.
+    /// Starts and stops stand-ins to match the current hosts and the instances that this node
+    /// `owns`.
     pub fn sync(self: &Arc<Self>, owns: impl Fn(&Key) -> bool) {
         let key_of = |class: &Class| {
             Some(Key {
@@ -91,6 +94,7 @@ impl Marketplace {
                 class: class.class.clone(),
             })
         };
+
         let mut wanted: HashMap<AgentId, (Key, Offer)> = HashMap::new();
         for offer in self.offers.all() {
             let Some(key) = offer.classes.iter().find_map(key_of) else {
@@ -99,9 +103,11 @@ impl Marketplace {
             let (chosen, _) = wanted
                 .entry(offer.agent)
                 .or_insert_with(|| (key.clone(), offer));
-            // Where two versions of the code name two instances, all nodes choose the same instance.
+            // Where two versions of the code name two instances, all nodes choose the same
+            // instance.
             *chosen = key.min(chosen.clone());
         }
+
         wanted.retain(|_, (key, _)| owns(key) && !self.core.is_draining());
         let mut stand_ins = self.stand_ins.lock();
         stand_ins.retain(|agent, stand_in| {
@@ -113,6 +119,7 @@ impl Marketplace {
             }
             !stand_in.ended.is_cancelled()
         });
+
         for (agent, (key, offer)) in wanted {
             stand_ins
                 .entry(agent)
@@ -129,7 +136,8 @@ impl Marketplace {
         load_of(&self.running.lock(), key)
     }
 
-    /// Marks a task as a suspect that runs, or with `None` as one that does not. Fails if its instance runs too many.
+    /// Marks a task as a suspect that runs, or with `None` as one that does not. Fails if its
+    /// instance runs too many.
     pub fn mark_suspect(&self, task: TaskId, key: &Key, limit: Option<u32>) -> bool {
         let mut running = self.running.lock();
         let is_admitted = load_of(&running, key).admits(limit);
@@ -184,7 +192,8 @@ enum Notice {
 
 impl StandIn {
     fn start(marketplace: &Arc<Marketplace>, offer: &Offer, key: Key) -> Arc<Self> {
-        // No expiry needed: the host's connection ends with its credential, and the stand-in with the host.
+        // No expiry needed: the host's connection ends with its credential, and the stand-in with
+        // the host.
         let principal = Principal {
             credential: offer.credential,
             kind: CredentialKind::AgentKey,
@@ -196,6 +205,7 @@ impl StandIn {
             address: None,
             tenant: offer.user.map_or(Tenant::Agent(offer.agent), Tenant::User),
         };
+
         let stand_in = Arc::new(Self {
             marketplace: marketplace.clone(),
             agent: offer.agent,
@@ -222,6 +232,7 @@ impl StandIn {
         let Some(messages) = self.join(Mount::Main, &messages_topic(self.agent)) else {
             return;
         };
+
         let pause = Duration::from_millis(self.marketplace.core.limits.socket_idle_timeout_ms / 3);
         let stay_alive = async {
             loop {
@@ -230,6 +241,7 @@ impl StandIn {
                 tokio::time::sleep(pause.min(RETRY_DELAY)).await;
             }
         };
+
         tokio::select! {
             () = self.ended.cancelled() => {}
             () = self.deliver_notices(&messages) => {}
@@ -279,6 +291,7 @@ impl StandIn {
                             &named,
                         ));
                     }
+
                     self.notices.lock().messages.remove(&id);
                 }
             }
@@ -301,6 +314,7 @@ impl StandIn {
                 ended => return ended.is_ok(),
             }
         }
+
         false
     }
 

@@ -1,23 +1,31 @@
-//! Stateful agents whose code runs in hosts: any number of user processes, started and killed at will.
+//! Stateful agents whose code runs in hosts: any number of user processes, started and killed at
+//! will.
 //!
 //! ```text
 //! client ── edge (socket, unfinished events) ── owner (queue, order, store) ── host's node (link) ── host (code)
 //! ```
 //!
-//! The three roles exchange [`Relayed`] messages even within one node, so a single node runs the same code as a
-//! cluster. The owner is chosen and fenced like a stream's, and holds nothing irreplaceable: state is in the store, and
-//! each edge brings its clients' tags and unfinished events to the next owner. Sockets therefore outlive hosts and
-//! owners, and a sleeping instance needs no actor.
+//! The three roles exchange [`Relayed`] messages even within one node, so a single node runs the
+//! same code as a cluster. The owner is chosen and fenced like a stream's, and holds nothing
+//! irreplaceable: state is in the store, and each edge brings its clients' tags and unfinished
+//! events to the next owner. Sockets therefore outlive hosts and owners, and a sleeping instance
+//! needs no actor.
 //!
-//! Everything an instance does passes through its owner in order and waits behind uncommitted changes. Each hop applies
-//! backpressure, and none sends to a node whose link is a quarter full, since an overflow resets the link for everyone.
+//! Everything an instance does passes through its owner in order and waits behind uncommitted
+//! changes. Each hop applies backpressure, and none sends to a node whose link is a quarter full,
+//! since an overflow resets the link for everyone.
 //!
 //! # Layout
-//! * edge: [`client`] (a socket), `seats` (its route to the owner), `requests` (requests without a socket)
-//! * owner: `instances` (each with its actor), `jobs` (store operations), `calls` (to other agents), `handover`
-//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (all sessions), `tunnels` (a host as a client)
-//! * every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes` (ownership)
-//! * sources of events: `timers`, `marketplace`, `task_runner` (assigned tasks), `claiming` (queued tasks)
+//! * edge: [`client`] (a socket), `seats` (its route to the owner), `requests` (requests without a
+//!   socket)
+//! * owner: `instances` (each with its actor), `jobs` (store operations), `calls` (to other
+//!   agents), `handover`
+//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (all sessions),
+//!   `tunnels` (a host as a client)
+//! * every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes`
+//!   (ownership)
+//! * sources of events: `timers`, `marketplace`, `task_runner` (assigned tasks), `claiming` (queued
+//!   tasks)
 
 mod calls;
 mod claiming;
@@ -66,7 +74,8 @@ use self::timers::Timers;
 use crate::runtime::supervisor::ChildSpec;
 use crate::services::Core;
 
-/// Wires the parts, hands them to connections and endpoints, and routes the cluster's events to them.
+/// Wires the parts, hands them to connections and endpoints, and routes the cluster's events to
+/// them.
 pub struct Hosted {
     pub classes: Arc<Classes>,
     pub offers: Arc<Offers>,
@@ -106,6 +115,7 @@ impl Hosted {
                 requests.clone(),
                 offers.clone(),
             ));
+
             let calls = Arc::new(Calls {
                 classes: classes.clone(),
                 requests: requests.clone(),
@@ -117,6 +127,7 @@ impl Hosted {
                 classes.clone(),
                 requests.clone(),
             ));
+
             let jobs = Jobs::new(relay.clone(), handovers.clone(), timers.clone());
             let instances = Instances::new(
                 relay.clone(),
@@ -132,6 +143,7 @@ impl Hosted {
                 handovers.clone(),
                 requests.clone(),
             );
+
             Self {
                 hosts: Arc::new(Hosts::new(
                     relay.clone(),
@@ -165,7 +177,8 @@ impl Hosted {
         self.changed.notified().await;
     }
 
-    /// Sends heartbeats to hosts, drops silent ones, and keeps marketplace agents online while they have a host.
+    /// Sends heartbeats to hosts, drops silent ones, and keeps marketplace agents online while they
+    /// have a host.
     pub fn tick(&self) {
         self.hosts.tick();
         self.core
@@ -193,7 +206,8 @@ impl Hosted {
             .then(|| Sizes::of(&self.core.limits)))
     }
 
-    /// Deletes an instance with all its data, stops its code and closes its clients. It needs no host.
+    /// Deletes an instance with all its data, stops its code and closes its clients. It needs no
+    /// host.
     pub async fn delete_instance(&self, key: &Key) -> Result<(), Refusal> {
         self.core.context.upgrades.require(Feature::Waits).await?;
         let owner = self
@@ -201,8 +215,10 @@ impl Hosted {
             .store
             .quota_owner_of_class(key.class.clone())
             .await?;
+
         self.core.store.remove_instance(key.clone()).await?;
         self.core.quotas.changed(owner);
+
         // An owner that cannot be reached is fenced off at its next write.
         let _unreached = self
             .requests
@@ -236,7 +252,8 @@ impl Hosted {
         self.seats.owner_lost(node);
     }
 
-    /// Whether this draining node still has instances or clients to hand over, or a timer that would run twice.
+    /// Whether this draining node still has instances or clients to hand over, or a timer that
+    /// would run twice.
     #[must_use]
     pub fn is_handing_over(&self) -> bool {
         !self.instances.owns_all() || self.timers.is_running_any() || !self.seats.have_owners()

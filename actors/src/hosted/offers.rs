@@ -89,8 +89,9 @@ impl Offers {
             .count()
     }
 
-    /// A class's access rule: the strictest among its hosts, since any of them may run the instance. Without hosts, the
-    /// last one declared. Never more open than the rule that it has kept from a former owner.
+    /// A class's access rule: the strictest among its hosts, since any of them may run the
+    /// instance. Without hosts, the last one declared. Never more open than the rule that it has
+    /// kept from a former owner.
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let table = self.table.lock();
@@ -105,7 +106,8 @@ impl Offers {
         declared.max().unwrap_or(class.access).max(class.access_min)
     }
 
-    /// Picks the less loaded of two random hosts of the class. If none has room, the instance is woken when one does.
+    /// Picks the less loaded of two random hosts of the class. If none has room, the instance is
+    /// woken when one does.
     pub(super) fn find_host(&self, key: &Key) -> Option<Box<Placement>> {
         let Table { offers, waiting } = &mut *self.table.lock();
         let open = offers.iter_mut().filter(|(_, offer)| has_room(offer));
@@ -117,6 +119,7 @@ impl Offers {
                 .checked_rem(fit.len())?;
             Some(fit.swap_remove(at))
         };
+
         let drawn = std::iter::from_fn(draw).take(2);
         let best = drawn.min_by(|(_, one), (_, other)| {
             (one.awake * other.slots).cmp(&(other.awake * one.slots))
@@ -128,6 +131,7 @@ impl Offers {
                 .insert(key.name.clone());
             return None;
         };
+
         // Count the new instance here at once: the host's node reports its load only periodically.
         offer.awake += 1;
         let class = class_of(offer, &key.class)?.clone();
@@ -140,7 +144,8 @@ impl Offers {
         }))
     }
 
-    /// Replaces a node's offers, and calls `resized` if their number changes. Returns the instances to wake.
+    /// Replaces a node's offers, and calls `resized` if their number changes. Returns the instances
+    /// to wake.
     pub(super) fn replace(
         &self,
         node: &NodeKey,
@@ -160,6 +165,7 @@ impl Offers {
                 name,
             }));
         }
+
         let before = table.offers.len();
         table.offers.retain(|(known, _)| known != node);
         table

@@ -1,4 +1,5 @@
-//! Carries messages between the roles, whether they are on this node or another, and knows who owns an instance.
+//! Carries messages between the roles, whether they are on this node or another, and knows who owns
+//! an instance.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -61,7 +62,8 @@ impl Relay {
             .is_some()
     }
 
-    /// Whether sending to a node should pause. A link that overflows is reset, which affects all its users.
+    /// Whether sending to a node should pause. A link that overflows is reset, which affects all
+    /// its users.
     pub fn is_congested(&self, node: &NodeKey) -> bool {
         node != self.context.cluster.me()
             && self.context.cluster.backlog(node) > self.context.limits.cluster_outbox_bytes_max / 4

@@ -1,4 +1,5 @@
-//! Requests to an instance from callers without a socket, and their responses, which may be streamed.
+//! Requests to an instance from callers without a socket, and their responses, which may be
+//! streamed.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -41,12 +42,14 @@ impl Pending {
         if self.is_over {
             return;
         }
+
         if self.bytes > AHEAD_BYTES_MAX {
             part = Part::Failed(
                 Failure::TooLarge,
                 "the request failed, because the caller read the hosted agent's response too slowly".into(),
             );
         }
+
         self.is_over = part.is_last();
         self.bytes += part.bytes() + size_of::<Part>();
         self.parts.push_back(part);
@@ -108,7 +111,8 @@ impl Requests {
         }
     }
 
-    /// Sends a request to an instance, following it if it moves, and waits for the first part of the response.
+    /// Sends a request to an instance, following it if it moves, and waits for the first part of
+    /// the response.
     pub async fn send(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
         self.send_in_order(key, inquiry, None).await
     }
@@ -151,6 +155,7 @@ impl Requests {
             is_over: false,
             has_more: has_more.clone(),
         };
+
         self.pending.lock().insert(number, request);
         let requests = self.clone();
         let key = key.clone();
@@ -164,6 +169,7 @@ impl Requests {
             taken_bytes: 0,
             is_whole: false,
         };
+
         if !answering.notify_owner(Visit::Ask(number, Box::new(inquiry))) {
             self.handle_part(
                 number,
@@ -173,6 +179,7 @@ impl Requests {
                 ),
             );
         }
+
         answering
     }
 }
@@ -195,6 +202,7 @@ impl Answering {
         if let Some(first) = self.first.take() {
             return first;
         }
+
         let part = loop {
             if let Some(part) = self
                 .requests
@@ -207,6 +215,7 @@ impl Answering {
             }
             self.has_more.notified().await;
         };
+
         self.is_whole = part == Part::End;
         if let Part::Body(_) | Part::Chunk(_) = part {
             self.taken_bytes += part.bytes();

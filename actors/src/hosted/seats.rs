@@ -1,5 +1,5 @@
-//! Routes this node's clients to the owners of their instances. A [`Seat`] outlives its socket until the agent's code
-//! has been notified of the close.
+//! Routes this node's clients to the owners of their instances. A [`Seat`] outlives its socket
+//! until the agent's code has been notified of the close.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -23,8 +23,8 @@ use super::client::Client;
 use super::relay::Relay;
 use super::tunnels::Tunnel;
 
-/// Delay before trying the next owner. Nodes learn of a change at slightly different times, and would bounce a client
-/// between them meanwhile.
+/// Delay before trying the next owner. Nodes learn of a change at slightly different times, and
+/// would bounce a client between them meanwhile.
 pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
 const CLOSES_HANDLED_WITHIN: Duration = Duration::from_secs(3);
 
@@ -75,7 +75,8 @@ struct Route {
     edge: Edge,
     /// `None` while rerouting.
     owner: Option<NodeKey>,
-    /// Events that wait for room on the link to the owner; `Some` while the client is paused for that.
+    /// Events that wait for room on the link to the owner; `Some` while the client is paused for
+    /// that.
     unsent: Option<VecDeque<Visit>>,
 }
 
@@ -124,6 +125,7 @@ impl Seat {
                 .iter()
                 .for_each(|tunnel| tunnel.write(body));
         }
+
         let Some(client) = self.socket() else { return };
         let frame = encoded.get_or_insert_with(|| frame(body));
         if body.as_text().is_some_and(is_large_state) {
@@ -199,7 +201,8 @@ impl Seats {
             .all(|seat| seat.route.lock().owner.is_some())
     }
 
-    /// Waits until all sockets are closed, then for the code to be notified, with a timeout as some may have no host.
+    /// Waits until all sockets are closed, then for the code to be notified, with a timeout as some
+    /// may have no host.
     pub async fn emptied(&self) {
         let mut waited = Duration::ZERO;
         while !self.table.read().by_number.is_empty() && waited < CLOSES_HANDLED_WITHIN {
@@ -220,6 +223,7 @@ impl Seats {
                 seats.remove();
             }
         }
+
         let hash = table.hash(&seat.key);
         table.by_key.remove(&(hash, seat.number));
     }
@@ -251,6 +255,7 @@ impl Seats {
         let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else {
             return;
         };
+
         if let Some(unsent) = &mut route.unsent {
             unsent.push_back(visit);
         } else if self.relay.is_congested(owner) {
@@ -315,10 +320,12 @@ impl Seats {
         if route.owner.is_some() {
             return true;
         }
+
         let owner = self.relay.owner(&seat.key);
         if self.relay.is_congested(&owner) {
             return false;
         }
+
         // The introduction has them.
         route.unsent.iter_mut().for_each(VecDeque::clear);
         let send = |visit| {
@@ -344,7 +351,8 @@ impl Seats {
         });
     }
 
-    /// Whether all local clients of an instance are attached to `node`. Routes unattached ones first.
+    /// Whether all local clients of an instance are attached to `node`. Routes unattached ones
+    /// first.
     pub fn have_joined(&self, key: &Key, node: &NodeKey) -> bool {
         let seats: Vec<_> = self.table.read().of(key).cloned().collect();
         seats
@@ -366,6 +374,7 @@ impl Seats {
             }
             _ => {}
         }
+
         let was_paused = !route.edge.may_read(&self.relay.context.limits);
         let what = route.edge.hear(message);
         drop(route);

@@ -1,5 +1,6 @@
-//! Passes a hosted agent's tasks to its code, and appends the output to their streams. Open tasks are read from the
-//! store, so none is missed that was assigned or left unfinished while no host or node was running.
+//! Passes a hosted agent's tasks to its code, and appends the output to their streams. Open tasks
+//! are read from the store, so none is missed that was assigned or left unfinished while no host or
+//! node was running.
 
 use std::borrow::Cow;
 use std::collections::hash_map::Entry;
@@ -24,7 +25,8 @@ use crate::runtime;
 use crate::runtime::failure_log::FailureLog;
 use crate::streams::ack::Ack;
 
-/// Attempts at work whose host is lost while running it. Bounded because the work may be what kills the host.
+/// Attempts at work whose host is lost while running it. Bounded because the work may be what kills
+/// the host.
 pub(super) const TRIES_MAX: u32 = 3;
 /// Poll interval when no event arrives.
 const POLL_EVERY: Duration = Duration::from_secs(10);
@@ -51,12 +53,14 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
         marketplace, key, ..
     } = &**stand_in;
     let running = &marketplace.running;
+
     // The other half is for its clients, timers and notices.
     let most = marketplace
         .core
         .limits
         .hosted_events_per_instance_max
         .div_ceil(2);
+
     loop {
         let open = if marketplace.handovers.may_claim(key).await {
             READS.note(stand_in.open_tasks().await)
@@ -68,17 +72,20 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
         } else {
             RETRY_DELAY
         };
+
         for task in open.into_iter().flatten() {
             while marketplace.load(key).claims as usize >= most {
                 let _of_another =
                     tokio::time::timeout(RETRY_DELAY, stand_in.freed.notified()).await;
             }
+
             if let Entry::Vacant(new) = running.lock().entry(task) {
                 new.insert(Running::in_instance(key));
                 let stand_in = stand_in.clone();
                 runtime::spawn(async move {
                     stand_in.work_on(task).await;
                     stand_in.marketplace.running.lock().remove(&task);
+
                     // A parked task may have woken while it still counted as running.
                     if stand_in
                         .own_task(task)
@@ -88,10 +95,12 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
                         tokio::time::sleep(RETRY_DELAY).await;
                         stand_in.assigned.notify_one();
                     }
+
                     stand_in.freed.notify_one();
                 });
             }
         }
+
         let _quiet = tokio::time::timeout(pause, stand_in.assigned.notified()).await;
     }
 }
@@ -137,6 +146,7 @@ impl StandIn {
                 status: Some(status),
                 ..TaskFilter::default()
             };
+
             let mut next = Some(None);
             while let Some(after) = next {
                 let page = PageRequest {
@@ -149,18 +159,21 @@ impl StandIn {
                     .store
                     .tasks(filter.clone(), page)
                     .await?;
+
                 open.extend(
                     page.items
                         .iter()
                         .filter(|task| is_assigned(task))
                         .map(|task| task.id),
                 );
+
                 while open.len() > BACKLOG_MAX {
                     open.pop_last();
                 }
                 next = page.next.map(Some);
             }
         }
+
         Ok(open)
     }
 
@@ -179,7 +192,8 @@ impl StandIn {
         }
     }
 
-    /// A task that names its provider comes without a claim, so nothing else keeps its records from an older host.
+    /// A task that names its provider comes without a claim, so nothing else keeps its records from
+    /// an older host.
     async fn may_run(&self, task: &Task, again: bool) -> bool {
         let filter = self.filter();
         let may_have_records = again && filter.records.is_none();
@@ -203,14 +217,17 @@ impl StandIn {
             while !marketplace.mark_suspect(id, &self.key, suspect_limit) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
+
             let Some(task) = self.own_task(id).await.filter(is_assigned) else {
                 return;
             };
+
             let again = suspect_limit.is_some() || task.status == TaskStatus::InProgress;
             if !self.may_run(&task, again).await {
                 // An older host is still there. The next scan finds the task again.
                 return tokio::time::sleep(OLDER_HOST_DELAY).await;
             }
+
             let until_withdrawn = async {
                 loop {
                     // An ended stand-in receives no events, so it polls more often.
@@ -225,6 +242,7 @@ impl StandIn {
                     }
                 }
             };
+
             let trying = async {
                 let task = marketplace
                     .core
@@ -234,6 +252,7 @@ impl StandIn {
                     .await?;
                 self.try_once(&task, again, None).await
             };
+
             let tried = tokio::select! {
                 tried = Box::pin(trying) => tried,
                 () = until_withdrawn => return,
@@ -254,19 +273,22 @@ impl StandIn {
                     tries += u32::from(others == 0);
                 }
             }
+
             if tries == TRIES_MAX {
                 let why = format!(
                     "the agent was interrupted {TRIES_MAX} times while it worked on this task"
                 );
                 return self.finish(id, failed("interrupted", &why)).await;
             }
+
             // After the pause, so that all tasks of one interruption count each other.
             tokio::time::sleep(RETRY_DELAY).await;
             marketplace.mark_suspect(id, &self.key, None);
         }
     }
 
-    /// Runs a task once and returns its ending or a retryable failure. The outer error is a rejected chunk.
+    /// Runs a task once and returns its ending or a retryable failure. The outer error is a
+    /// rejected chunk.
     pub(super) async fn try_once(
         &self,
         task: &Task,
@@ -278,6 +300,7 @@ impl StandIn {
             props: None,
             again,
         };
+
         // Local only: if the instance has moved, its new owner has its own stand-in.
         let me = self.marketplace.core.cluster.me().clone();
         let mut answering = self.marketplace.requests.send_to(me, &self.key, inquiry);
@@ -297,6 +320,7 @@ impl StandIn {
                 Part::Failed(failure, _) if failure.is_retryable() => break Err(failure),
                 Part::Failed(_, why) => break Ok(failed("failed", &why)),
             }
+
             let is_full = in_flight.len() >= CHUNKS_IN_FLIGHT_MAX;
             if let Some(oldest) = in_flight.pop_front_if(|_| is_full) {
                 acknowledged(oldest).await?;
@@ -306,7 +330,8 @@ impl StandIn {
         Ok(ended)
     }
 
-    /// Emits a chunk as soon as the rate limits allow. Returns its acknowledgement if still pending.
+    /// Emits a chunk as soon as the rate limits allow. Returns its acknowledgement if still
+    /// pending.
     async fn emit(
         &self,
         task: TaskId,
@@ -334,6 +359,7 @@ impl StandIn {
                     Ok(answer) => return answer.map(|_| None),
                 }
             }
+
             tokio::time::sleep(Duration::from_millis(wait_ms.max(1))).await;
         }
     }

@@ -1,5 +1,5 @@
-//! Runs due timers. Every node polls for them and one leases each. It renews the lease while the method runs, so
-//! another node takes over if it fails.
+//! Runs due timers. Every node polls for them and one leases each. It renews the lease while the
+//! method runs, so another node takes over if it fails.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use crate::runtime;
 const LEASE_MS: i64 = 10_000;
 /// Interval of lease renewals.
 const RENEW_EVERY_MS: u64 = 3_000;
-/// Approximate limit on running timers per owner on this node, so that hung ones do not block other owners.
+/// Approximate limit on running timers per owner on this node, so that hung ones do not block other
+/// owners.
 const RUNNING_MAX: usize = 1_000;
 const LEASED_AT_ONCE: usize = 100;
 /// Retry delay for a timer whose agent was unreachable.
@@ -83,7 +84,8 @@ impl Timers {
         now.max(last + 1)
     }
 
-    /// Returns when a timer has been set or has finished, so that others may be due before the next poll.
+    /// Returns when a timer has been set or has finished, so that others may be due before the next
+    /// poll.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }
@@ -100,10 +102,12 @@ impl Timers {
                 self.context.store.keep_timers(running, until).await?;
             }
         }
+
         let classes = self.classes_with_room().await?;
         if classes.is_empty() || is_draining {
             return Ok(());
         }
+
         let leased = self
             .context
             .store
@@ -112,6 +116,7 @@ impl Timers {
         if leased.len() == LEASED_AT_ONCE {
             self.wake();
         }
+
         for due in leased {
             let name = (due.key.clone(), due.number);
             // Still running here: its lease expired while the store was unavailable.
@@ -124,6 +129,7 @@ impl Timers {
             {
                 continue;
             }
+
             let timers = self.clone();
             runtime::spawn(async move {
                 timers.run(&due).await;
@@ -135,6 +141,7 @@ impl Timers {
                 timers.wake();
             });
         }
+
         Ok(())
     }
 
@@ -148,12 +155,14 @@ impl Timers {
         if self.running.lock().len() < RUNNING_MAX {
             return Ok(classes.into_iter().collect());
         }
+
         let mut counts: HashMap<SmolStr, usize> =
             classes.iter().map(|class| (class.clone(), 0)).collect();
         self.running
             .lock()
             .keys()
             .for_each(|(key, _)| *counts.entry(key.class.clone()).or_default() += 1);
+
         let mut owners = HashMap::new();
         let mut by_owner = HashMap::<_, usize>::new();
         for (class, count) in counts {
@@ -161,6 +170,7 @@ impl Timers {
             *by_owner.entry(owner).or_default() += count;
             owners.insert(class, owner);
         }
+
         Ok(classes
             .into_iter()
             .filter(|class| by_owner[&owners[class]] < RUNNING_MAX)
@@ -183,6 +193,7 @@ impl Timers {
                 props: None,
                 again: interruptions > 0,
             };
+
             match self.requests.send(key, inquiry).await.ended().await {
                 Err(Failure::Threw) if attempt < timer.attempts => {
                     tokio::time::sleep(Duration::from_millis(timer.pause_after_ms(attempt))).await;
@@ -208,6 +219,7 @@ impl Timers {
                     return;
                 }
             }
+
             // The timer may have been cancelled or replaced meanwhile.
             let stored = self
                 .context
@@ -218,6 +230,7 @@ impl Timers {
                 return;
             }
         }
+
         retry_until_stored(|| self.context.store.end_timer(due.clone(), next())).await;
     }
 }

@@ -1,7 +1,9 @@
-//! A host's connections to instances of its own classes, carried by its link. They serve stubs and the host's own port.
+//! A host's connections to instances of its own classes, carried by its link. They serve stubs and
+//! the host's own port.
 //!
-//! To the instance a tunnel is a client like any other, so it outlasts sleep and moves. All tunnels share the link, which
-//! must not pause for one. So the host asks for room now and then, and a tunnel that runs too far ahead is closed.
+//! To the instance a tunnel is a client like any other, so it outlasts sleep and moves. All tunnels
+//! share the link, which must not pause for one. So the host asks for room now and then, and a
+//! tunnel that runs too far ahead is closed.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +23,8 @@ use crate::runtime::span;
 
 /// No socket has this URL, so the instance's code knows that the client is its owner's.
 const URL: &str = "muster:tunnel";
-/// The unhandled messages of a tunnel may exceed the instance's queue by so many of the largest size.
+/// The unhandled messages of a tunnel may exceed the instance's queue by so many of the largest
+/// size.
 const LARGEST_MESSAGES_MAX: usize = 4;
 
 pub(super) struct Tunnel {
@@ -42,12 +45,14 @@ impl Tunnel {
         else {
             return;
         };
+
         if host.is_overloaded() {
             return self.close(
                 CloseCode::Overloaded.number(),
                 "the client is reading too slowly",
             );
         }
+
         host.send(&ToHost::TunnelSend {
             s: self.number,
             text: body.as_text(),
@@ -102,6 +107,7 @@ impl Tunnels {
         let Some(open) = &mut *self.open.lock() else {
             return Ok(());
         };
+
         match frame {
             TunnelFrame::Open { key, id } => {
                 if open.contains_key(&number) {
@@ -109,11 +115,13 @@ impl Tunnels {
                         "the `tunnel_open` frame uses a connection number that is already in use",
                     );
                 }
+
                 if !classes.iter().any(|class| class.class == key.class) {
                     return Err(
                         "the `tunnel_open` frame specifies a class that this host does not serve",
                     );
                 }
+
                 let tunnel = self.create(number, key, id);
                 if open.len() < self.seats.relay.context.limits.hosted_tunnels_per_host_max {
                     self.seats.add(&tunnel.seat, Event::Connect(Vec::new()));
@@ -148,6 +156,7 @@ impl Tunnels {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -158,6 +167,7 @@ impl Tunnels {
             raw: true,
             ..Profile::default()
         };
+
         Arc::new_cyclic(|tunnel| Tunnel {
             number,
             host: self.host.clone(),
@@ -184,6 +194,7 @@ impl Tunnels {
                 "too many messages are queued for this agent. Retry later",
             );
         }
+
         if !tunnel.is_closing.load(Ordering::Relaxed) {
             self.seats.forward(&tunnel.seat, Event::Message(body));
         }
@@ -191,8 +202,8 @@ impl Tunnels {
 
     pub fn host_lost(self: &Arc<Self>) {
         let tunnels = self.clone();
-        // Spawned, because a write to one of these tunnels may have lost the host, and still holds the lock of its
-        // seat.
+        // Spawned, because a write to one of these tunnels may have lost the host, and still holds
+        // the lock of its seat.
         span::spawn(async move {
             let open = tunnels.open.lock().take();
             for tunnel in open.into_iter().flat_map(HashMap::into_values) {

@@ -1,7 +1,8 @@
 //! Stores accepted messages, many per transaction.
 //!
-//! A handoff commits together with its message, task and escrow, so a crash leaves nothing to send later. It gets a
-//! transaction of its own, so one sender's insufficient balance or locked parent neither fails nor delays a batch.
+//! A handoff commits together with its message, task and escrow, so a crash leaves nothing to send
+//! later. It gets a transaction of its own, so one sender's insufficient balance or locked parent
+//! neither fails nor delays a batch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,6 +74,7 @@ impl Accepting {
         if new.is_empty() {
             return;
         }
+
         let receipts: Vec<Receipt> = new.iter().map(receipt_of).collect();
         let notices = new.iter().map(|one| self.notices(&one.message)).collect();
         match self.context.store.accept_messages(new).await {
@@ -117,6 +119,7 @@ impl Accepting {
                 .addresses
                 .handler_lane(message.to, &message.kind)
                 .is_none();
+
         Notices {
             listeners: self.telling.mailboxes.notice(message),
             topic: hears.then(|| (message.to, message.notice())),
@@ -129,6 +132,7 @@ impl Accepting {
             .into_iter()
             .zip(accepted)
             .filter(|(_, accepted)| **accepted == Accepted::New);
+
         for (Notices { listeners, topic }, _) in new {
             if let Some(notice) = listeners {
                 self.telling.mailboxes.tell_listeners(notice);
@@ -163,6 +167,7 @@ impl Accepting {
                 .handler_lane(receipt.to_agent_id, &receipt.kind)
         });
         self.queues.hints.triggered(lanes);
+
         let new = of_new().count();
         self.analytics.record_all(of_new().flat_map(|receipt| {
             [
@@ -170,12 +175,14 @@ impl Accepting {
                 Event::MessageReceived(receipt.to_agent_id),
             ]
         }));
+
         self.telling
             .context
             .metrics
             .agent_messages
             .get_or_create(&[("what", "accepted")])
             .inc_by(new as u64);
+
         self.telling.mailboxes.news(recipients.iter().copied());
         let answer = |(receipt, accepted): (Receipt, Accepted)| match accepted {
             Accepted::New => Ok(self.receipt(receipt)),
@@ -216,7 +223,9 @@ impl Commit for Accepting {
                 plain.push((new, reply));
                 continue;
             };
-            // Flush earlier messages to keep the order. The sender's later ones wait in `Messages::send`.
+
+            // Flush earlier messages to keep the order. The sender's later ones wait in
+            // `Messages::send`.
             self.accept(std::mem::take(&mut plain)).await;
             let (task, handoff) = *handoff;
             let accepting = self.clone();
@@ -224,6 +233,7 @@ impl Commit for Accepting {
                 reply.send(accepting.hand_over(new, task, handoff).await)
             });
         }
+
         self.accept(plain).await;
     }
 }

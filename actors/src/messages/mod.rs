@@ -1,6 +1,8 @@
-//! Messages between agents: authorisation, sending, settling, queries, expiry and status notifications.
+//! Messages between agents: authorisation, sending, settling, queries, expiry and status
+//! notifications.
 //!
-//! [`mailbox`] delivers and retries them. [`crate::agents::addresses`] caches senders and recipients.
+//! [`mailbox`] delivers and retries them. [`crate::agents::addresses`] caches senders and
+//! recipients.
 
 mod accepting;
 pub mod mailbox;
@@ -110,6 +112,7 @@ impl Commit for Settling {
             Ok(settled) => settled,
             Err(error) => return Reply::refuse_all(replies, &error.into()),
         };
+
         // Before replying, so that a message is never pushed after its settlement is confirmed.
         self.telling.settled(settled.iter().flatten());
         for ((reply, wanted), settled) in replies.into_iter().zip(wanted).zip(settled) {
@@ -152,6 +155,7 @@ impl Messages {
             rows_max: context.limits.store_batch_rows_max,
             bytes_max: BATCH_BYTES_MAX,
         };
+
         let accepting = Accepting {
             context: context.clone(),
             telling: telling.clone(),
@@ -161,6 +165,7 @@ impl Messages {
             addresses: addresses.clone(),
             queues: handoffs.queues.clone(),
         };
+
         let settling = Settling {
             context: context.clone(),
             telling: telling.clone(),
@@ -178,8 +183,8 @@ impl Messages {
         }
     }
 
-    /// Sends a message and replies once it is durable. `key` is the request's idempotency key, used if the
-    /// message has no `dedup_key`.
+    /// Sends a message and replies once it is durable. `key` is the request's idempotency key, used
+    /// if the message has no `dedup_key`.
     pub async fn send(
         &self,
         principal: &Principal,
@@ -235,6 +240,7 @@ impl Messages {
             reply,
         })
         .await;
+
         let receipt = answer.await?;
         // Uses the original send time, so that a duplicate cannot restore an old status.
         self.changes
@@ -256,6 +262,7 @@ impl Messages {
             Some(from) => from,
             None => principal.acting_agent()?,
         };
+
         let foreign = || {
             Refusal::field(
                 ErrorCode::Forbidden,
@@ -263,6 +270,7 @@ impl Messages {
                 "must be one of your own agents",
             )
         };
+
         let sender = match self.addresses.of(from).await {
             Ok(sender) if speaks_for(principal, from, &sender) => sender,
             // Somebody else's agent and one that does not exist give the same answer.
@@ -270,6 +278,7 @@ impl Messages {
             Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(foreign()),
             Err(refusal) => return Err(refusal),
         };
+
         let now_ms = self.context.environment.monotonic_ms();
         self.buckets
             .take(from, now_ms)
@@ -283,6 +292,7 @@ impl Messages {
                 ErrorCode::NotFound => unknown("to_agent_id"),
                 _ => refusal,
             })?;
+
         let now = self.context.environment.now();
         self.check_audience(&sender, from, &recipient, to, &request.kind)
             .await?;
@@ -293,6 +303,7 @@ impl Messages {
         let version = negotiate(yours, theirs, asked, now, &self.versions)?.version;
         let guarantee = request.guarantee_under(version)?;
         check_signature(&request, from, version, &sender)?;
+
         let once = self.once(&request, from, guarantee, key)?;
         let bytes = request.payload.as_bytes().len();
         let placed = async {
@@ -311,6 +322,7 @@ impl Messages {
                 return Err(refusal);
             }
         }
+
         let kept_ms = i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
         let message = Message {
             id: MessageId::new(now, self.context.environment.id_entropy()),
@@ -333,8 +345,8 @@ impl Messages {
         Ok(NewMessage { message, once })
     }
 
-    /// Checks that the recipient is visible to the sender and accepts this message. Replies and messages between a
-    /// task's parties are allowed regardless of audience; handoffs are not.
+    /// Checks that the recipient is visible to the sender and accepts this message. Replies and
+    /// messages between a task's parties are allowed regardless of audience; handoffs are not.
     async fn check_audience(
         &self,
         sender: &Address,
@@ -351,6 +363,7 @@ impl Messages {
         if is_there && recipient.takes_work_from(to, &viewer) {
             return Ok(());
         }
+
         let is_acquainted = are_acquainted(self.context.store.as_ref(), from, to).await?;
         match (is_there || is_acquainted, kind) {
             (false, _) => Err(unknown("to_agent_id")),
@@ -368,7 +381,8 @@ impl Messages {
         self.addresses.of(agent).await
     }
 
-    /// Key and fingerprint for deduplicating an exactly-once message. Its own key overrides the request's.
+    /// Key and fingerprint for deduplicating an exactly-once message. Its own key overrides the
+    /// request's.
     fn once(
         &self,
         request: &MessageRequest,
@@ -468,12 +482,12 @@ impl Messages {
         Ok(Page { items, ..page })
     }
 
-    /// Requeues a dead letter at either party's request, if it could be sent now. Concurrent calls requeue it once, and
-    /// all return its resulting state.
+    /// Requeues a dead letter at either party's request, if it could be sent now. Concurrent calls
+    /// requeue it once, and all return its resulting state.
     ///
     /// # Errors
-    /// The message is not the caller's, is not a dead letter, or has expired; its sender may no longer send to the
-    /// recipient; the recipient's queue is full.
+    /// The message is not the caller's, is not a dead letter, or has expired; its sender may no
+    /// longer send to the recipient; the recipient's queue is full.
     pub async fn redeliver(
         &self,
         principal: &Principal,
@@ -484,6 +498,7 @@ impl Messages {
         if message.status != MessageStatus::Failed {
             return Err(not_active(message.status));
         }
+
         let from = message.from;
         let to = message.to;
         let sender = self.addresses.of(from).await?;
@@ -534,6 +549,7 @@ impl Messages {
                 break;
             }
         }
+
         loop {
             let before = now.plus_ms(-kept_ms);
             let gone = self
@@ -575,7 +591,8 @@ fn speaks_for(principal: &Principal, agent: AgentId, address: &Address) -> bool 
     principal.agent == Some(agent) || principal.user.is_some() && principal.user == address.owner
 }
 
-/// Version 2.0.0 requires a signature. Under earlier versions it is optional, but verified if present.
+/// Version 2.0.0 requires a signature. Under earlier versions it is optional, but verified if
+/// present.
 fn check_signature(
     request: &MessageRequest,
     from: AgentId,
@@ -593,6 +610,7 @@ fn check_signature(
         }
         return Ok(());
     };
+
     let key = sender.public_key.ok_or(ErrorCode::NoPublicKey)?;
     let statement = statement::Message {
         from: &from,

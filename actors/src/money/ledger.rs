@@ -1,8 +1,9 @@
-//! Ledger operations of the operator and of users. Tasks and payment channels post in their own transactions.
+//! Ledger operations of the operator and of users. Tasks and payment channels post in their own
+//! transactions.
 //!
-//! A movement is identified by its `reference` or `Idempotency-Key`: a repeat returns the first one, and a different
-//! movement under the same name is `already_exists`. The operator withdraws platform fees by an ordinary debit, so one
-//! rule covers all money that leaves.
+//! A movement is identified by its `reference` or `Idempotency-Key`: a repeat returns the first
+//! one, and a different movement under the same name is `already_exists`. The operator withdraws
+//! platform fees by an ordinary debit, so one rule covers all money that leaves.
 
 use std::sync::Arc;
 
@@ -49,8 +50,8 @@ impl Ledger {
     /// Credits or debits an account for the operator.
     ///
     /// # Errors
-    /// `invalid_amount` for zero, `insufficient_balance`, `already_exists` if a different movement has the reference,
-    /// `limit_reached` if the balance would overflow.
+    /// `invalid_amount` for zero, `insufficient_balance`, `already_exists` if a different movement
+    /// has the reference, `limit_reached` if the balance would overflow.
     pub async fn adjust(
         &self,
         account: Account,
@@ -84,6 +85,7 @@ impl Ledger {
                 "must be a different account than `from`",
             ));
         }
+
         let name = self.name(&order)?;
         let now = self.context.environment.now();
         self.post(ledger::transfer(
@@ -116,6 +118,7 @@ impl Ledger {
                 "is the id of a knowledge entry that you wrote. You can reward only other agents' entries",
             ));
         }
+
         let name = self.name(&order)?;
         self.post(ledger::reward(
             knowledge,
@@ -145,12 +148,14 @@ impl Ledger {
                 "must be above zero",
             ));
         }
+
         let Some(reference) = &order.reference else {
             return Ok(ledger::unnamed(
                 self.context.environment.now(),
                 self.context.environment.id_entropy(),
             ));
         };
+
         check_name(reference, &self.context.limits)
             .map_err(|refusal| refusal.named("reference"))?;
         Ok(format!("reference:{reference}"))

@@ -1,4 +1,5 @@
-//! The ledger, price negotiations and payment channels. Their rules are in [`muster_protocol::money`].
+//! The ledger, price negotiations and payment channels. Their rules are in
+//! [`muster_protocol::money`].
 
 pub mod ledger;
 pub mod negotiations;

@@ -1,9 +1,11 @@
-//! Runs the rules of `muster_protocol::money::negotiation` against the store and notifies the parties.
+//! Runs the rules of `muster_protocol::money::negotiation` against the store and notifies the
+//! parties.
 //!
-//! With a task, its parties keep their roles. Without one the caller is the client, as it asks for the other's price.
+//! With a task, its parties keep their roles. Without one the caller is the client, as it asks for
+//! the other's price.
 //!
-//! To an outsider a negotiation looks nonexistent: `unauthorized` on a socket, 404 over REST. A caller that picks an id
-//! used by others learns only that it must pick another.
+//! To an outsider a negotiation looks nonexistent: `unauthorized` on a socket, 404 over REST. A
+//! caller that picks an id used by others learns only that it must pick another.
 
 use std::sync::Arc;
 
@@ -100,6 +102,7 @@ impl Rules for NegotiationRules {
             .as_ref()
             .map_or(record, |change| &change.after)
             .clone();
+
         Decision {
             answer: step.answer.map(|()| Outcome {
                 negotiation,
@@ -134,6 +137,7 @@ impl Rules for NegotiationRules {
                 let Some(offer) = after.offers.last() else {
                     return;
                 };
+
                 // The offer is not echoed to its author, who gets the reply.
                 if let Some(author) = after.side_of(offer.agent_id) {
                     let topic = side_topic(after.id, author.other());
@@ -141,6 +145,7 @@ impl Rules for NegotiationRules {
                         .pubsub
                         .publish(&topic, event::OFFER, Json::of(offer));
                 }
+
                 return;
             }
             NegotiationEvent::Accepted(agreement) => (
@@ -150,6 +155,7 @@ impl Rules for NegotiationRules {
             NegotiationEvent::Rejected => {
                 let payload = json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
                 let payload = Json::of(&payload);
+
                 // The other side also gets it under the event name that was pushed.
                 if let Some(author) = after.ended_by.and_then(|agent| after.side_of(agent)) {
                     self.context.pubsub.publish(
@@ -158,6 +164,7 @@ impl Rules for NegotiationRules {
                         payload.clone(),
                     );
                 }
+
                 (event::NEGOTIATION_REJECTED, payload)
             }
             NegotiationEvent::Expired => {
@@ -165,6 +172,7 @@ impl Rules for NegotiationRules {
                 (event::NEGOTIATION_EXPIRED, Json::of(&payload))
             }
         };
+
         for side in [Side::Client, Side::Provider] {
             self.context
                 .pubsub
@@ -181,7 +189,8 @@ impl Rules for NegotiationRules {
     }
 }
 
-/// The payload announcing an agreement, used for the broadcast and for the reply to the accepting side.
+/// The payload announcing an agreement, used for the broadcast and for the reply to the accepting
+/// side.
 #[must_use]
 pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
     #[derive(Serialize)]
@@ -191,10 +200,12 @@ pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
         amount: Option<Json>,
         agreement: &'a Json,
     }
+
     #[derive(serde::Deserialize)]
     struct Agreed {
         amount: Json,
     }
+
     // The agreement is passed on exactly as signed, never re-serialised.
     let amount = agreement.parse::<Agreed>().ok().map(|agreed| agreed.amount);
     let session_id = negotiation.id;
@@ -238,6 +249,7 @@ impl Negotiations {
             server,
             effects,
         };
+
         let live_max = limit!(context.limits, sessions_live_max);
         let sessions = Sessions::new(
             rules,
@@ -245,6 +257,7 @@ impl Negotiations {
             context.environment.clone(),
             context.metrics.clone(),
         );
+
         Self {
             sessions,
             context: context.clone(),
@@ -287,6 +300,7 @@ impl Negotiations {
         if let Some(key) = &request.key {
             check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
         }
+
         let environment = &self.context.environment;
         let held = self.price_in_escrow(id).await?;
         if let Some(price) =
@@ -294,6 +308,7 @@ impl Negotiations {
         {
             return Err(price_is_fixed(price));
         }
+
         let command = AcceptRequest {
             amount: held.or(request.amount),
             ..request.clone()
@@ -307,12 +322,14 @@ impl Negotiations {
                 outcome.negotiation,
                 outcome.agreement.ok_or(ErrorCode::Internal)?,
             )),
-            // A negotiation is accepted only once, so the signature identifies the request and its key need not be stored.
+            // A negotiation is accepted only once, so the signature identifies the request and its
+            // key need not be stored.
             Err(refusal) if refusal.code == ErrorCode::SessionNotOpen && request.key.is_some() => {
                 let negotiation = self.stored(id).await?;
                 let Some(agreement) = negotiation.agreement else {
                     return Err(refusal);
                 };
+
                 let document = self.agreement(agreement).await?.document;
                 let is_repeat = document.parse::<Document>().is_ok_and(
                     |Document { accept, amount, .. }| {
@@ -333,7 +350,8 @@ impl Negotiations {
         }
     }
 
-    /// What the ledger holds or has paid for the task that a negotiation is about. An agreement cannot change that.
+    /// What the ledger holds or has paid for the task that a negotiation is about. An agreement
+    /// cannot change that.
     async fn price_in_escrow(&self, id: NegotiationId) -> StoreResult<Option<Amount>> {
         let Some(task) = self.stored(id).await?.task else {
             return Ok(None);
@@ -353,8 +371,9 @@ impl Negotiations {
     /// Opens a negotiation and notifies the other agent.
     ///
     /// # Errors
-    /// The other agent is unknown or inactive, or one blocks the other; the task is not theirs; the id is taken; the
-    /// caller has too many open negotiations; or [`Opening::open`] rejects the request.
+    /// The other agent is unknown or inactive, or one blocks the other; the task is not theirs; the
+    /// id is taken; the caller has too many open negotiations; or [`Opening::open`] rejects the
+    /// request.
     pub async fn open(
         &self,
         caller: &Agent,
@@ -362,17 +381,22 @@ impl Negotiations {
         key: Option<RequestHash>,
     ) -> Result<Negotiation, Refusal> {
         let chosen = request.chosen_id()?;
-        // Without a chosen id, the idempotency key gives one, so that a retry opens no second negotiation.
+        // Without a chosen id, the idempotency key gives one, so that a retry opens no second
+        // negotiation.
         let id = chosen.or(key.map(NegotiationId::of_request));
         let refusal = match Box::pin(self.create(caller, request.clone(), id)).await {
             Ok(negotiation) => return Ok(negotiation),
             Err(refusal) => refusal,
         };
-        // Any refusal may be that of a repeat, since prices, keys, blocks and quotas can change after the first request.
+
+        // Any refusal may be that of a repeat, since prices, keys, blocks and quotas can change
+        // after the first request.
         let Some(id) = id else { return Err(refusal) };
+
         let Some(earlier) = if_found(self.stored(id).await)? else {
             return Err(refusal);
         };
+
         let has_live_key =
             key.is_some() && self.context.environment.now().ms_since(earlier.created_at) < KEPT_MS;
         if (request.signature.is_some() || has_live_key)
@@ -509,6 +533,7 @@ impl Negotiations {
                 StoreError::NotFound => unknown(),
                 other => other.into(),
             })?;
+
         let (side, other) = match caller.id {
             id if id == task.client => (Side::Client, task.provider),
             id if id == task.provider => (Side::Provider, task.client),
@@ -523,6 +548,7 @@ impl Negotiations {
                 message,
             ));
         }
+
         Ok((side, other))
     }
 

@@ -1,11 +1,12 @@
-//! Runs the rules of `muster_protocol::money::payment_channel` against the store, with one actor per channel in use
-//! here.
+//! Runs the rules of `muster_protocol::money::payment_channel` against the store, with one actor
+//! per channel in use here.
 //!
-//! Each side subscribes only to its own part of the topic (`topic::part`), so events for one side and events for both
-//! arrive in the order they were published.
+//! Each side subscribes only to its own part of the topic (`topic::part`), so events for one side
+//! and events for both arrive in the order they were published.
 //!
-//! An unfinished channel keeps a row and two accounts, so `limits.payment_channels_per_agent_max` bounds them. Only
-//! channels that the agent opened count; otherwise a stranger could exhaust its quota.
+//! An unfinished channel keeps a row and two accounts, so `limits.payment_channels_per_agent_max`
+//! bounds them. Only channels that the agent opened count; otherwise a stranger could exhaust its
+//! quota.
 
 use std::sync::Arc;
 
@@ -55,7 +56,8 @@ pub struct PaymentRules {
     periods: Periods,
 }
 
-/// The capability under which analytics records payment channel earnings, which belong to no particular task.
+/// The capability under which analytics records payment channel earnings, which belong to no
+/// particular task.
 pub(crate) const CAPABILITY: &str = "payment";
 
 #[async_trait]
@@ -101,6 +103,7 @@ impl Rules for PaymentRules {
                 amount,
             });
         }
+
         invite(&self.context, after);
         let topic = payment_topic(after.id);
         for told in &step.told {
@@ -125,7 +128,8 @@ impl Rules for PaymentRules {
     }
 }
 
-/// Notifies the agent whose decision a channel now waits for. It may not have joined the channel's topic.
+/// Notifies the agent whose decision a channel now waits for. It may not have joined the channel's
+/// topic.
 fn invite(context: &Context, channel: &Channel) {
     if let Some((agent, event)) = channel.invitation() {
         context
@@ -150,6 +154,7 @@ impl Payments {
             analytics,
             periods,
         };
+
         let live_max = limit!(context.limits, payment_channels_live_max);
         let sessions = Sessions::new(
             rules,
@@ -157,6 +162,7 @@ impl Payments {
             context.environment.clone(),
             context.metrics.clone(),
         );
+
         Self {
             sessions,
             context: context.clone(),
@@ -187,9 +193,9 @@ impl Payments {
     /// Opens a channel to another agent and holds the opener's deposit.
     ///
     /// # Errors
-    /// [`OpenRequest::open`] rejects the request; the other agent is unknown, inactive, or blocks or is blocked by the
-    /// opener; `insufficient_balance`; `already_exists` if the chosen id is taken; `limit_reached` if the opener has
-    /// too many unfinished channels.
+    /// [`OpenRequest::open`] rejects the request; the other agent is unknown, inactive, or blocks
+    /// or is blocked by the opener; `insufficient_balance`; `already_exists` if the chosen id is
+    /// taken; `limit_reached` if the opener has too many unfinished channels.
     pub async fn open(
         &self,
         opener: &Agent,
@@ -202,8 +208,10 @@ impl Payments {
             Some(key) => PaymentChannelId::of_request(key),
             None => PaymentChannelId::new(now, self.context.environment.id_entropy()),
         };
+
         let opened_with = key.map(|key| short_hash(&[&key]));
-        // A repeat is recognised first, because a block or a full quota may refuse the same request by now.
+        // A repeat is recognised first, because a block or a full quota may refuse the same request
+        // by now.
         if key.is_some()
             && let Some(first) = if_found(self.stored(request.channel_id.unwrap_or(id)).await)?
             && (first.agent_a, first.opened_with) == (opener.id, opened_with)
@@ -211,6 +219,7 @@ impl Payments {
         {
             return Ok(first);
         }
+
         let accept_until = now.plus_ms(period(self.context.limits.payment_channel_accept_ms));
         let (channel, entry) = request.open(id, opener.id, opener.public_key, now, accept_until)?;
         let channel = Channel {
@@ -226,6 +235,7 @@ impl Payments {
             Acquaintance::Found,
         )
         .await?;
+
         self.context
             .quotas
             .admit(opener.owner, RECORD_BYTES)
@@ -236,7 +246,8 @@ impl Payments {
             .create_payment_channel(channel.clone(), entry, limit.value)
             .await
         {
-            // The key has expired, or a node of an older release has written the channel without `opened_with`.
+            // The key has expired, or a node of an older release has written the channel without
+            // `opened_with`.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
                 let made = self.of_party(id, opener.id).await?;
                 // Once the key has expired, this counts as a new request.
@@ -300,12 +311,14 @@ impl Payments {
         action: Action,
     ) -> Result<Json, Refusal> {
         self.check(&action).await?;
-        // A repeat under a key may have the next nonce, which the rules would take for a new transfer.
+        // A repeat under a key may have the next nonce, which the rules would take for a new
+        // transfer.
         if matches!(&action, Action::Propose(transfer) if transfer.key.is_some())
             && let Some(receipt) = self.receipt_for(id, agent, &action).await?
         {
             return Ok(receipt.reply(&self.stored(id).await?));
         }
+
         match Box::pin(self.apply(id, agent, action.clone())).await {
             Err(refusal) => {
                 let receipt = self.receipt_for(id, agent, &action).await?.ok_or(refusal)?;
@@ -321,7 +334,8 @@ impl Payments {
         agent: AgentId,
         action: Action,
     ) -> Result<Json, Refusal> {
-        // A transfer leaves a receipt and a ledger entry, which count towards the quota of the channel's opener.
+        // A transfer leaves a receipt and a ledger entry, which count towards the quota of the
+        // channel's opener.
         if matches!(action, Action::Propose(_)) {
             let opener = self.store().agent(self.stored(id).await?.agent_a).await?;
             self.context
@@ -342,6 +356,7 @@ impl Payments {
         let (Action::Propose(transfer) | Action::Acknowledge(transfer)) = action else {
             return Ok(None);
         };
+
         let is_proposal = matches!(action, Action::Propose(_));
         if let Some(key) = transfer.key_hash(agent).filter(|_| is_proposal) {
             let found = self
@@ -353,6 +368,7 @@ impl Payments {
                 .try_for_each(|receipt| check_same_amount(receipt.amount, transfer))?;
             return Ok(found);
         }
+
         let sent = fingerprint(agent, transfer.amount, &transfer.signature);
         let found = self
             .store()
@@ -395,6 +411,7 @@ impl Payments {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -424,7 +441,8 @@ impl Payments {
             .await
     }
 
-    /// Expires overdue proposals and unaccepted channels, and pays out those whose notice period has ended.
+    /// Expires overdue proposals and unaccepted channels, and pays out those whose notice period
+    /// has ended.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }

@@ -17,6 +17,7 @@ impl Receiver for Dispatcher {
         let Some(actors) = self.0.upgrade() else {
             return;
         };
+
         match event {
             Event::Message(node, message) => actors.hear(node, *message),
             Event::Up(node) => {
@@ -86,7 +87,8 @@ impl Actors {
         }
     }
 
-    /// Resynchronises with a node that has joined, or after messages to or from it may have been lost.
+    /// Resynchronises with a node that has joined, or after messages to or from it may have been
+    /// lost.
     fn resync_node(&self, node: &NodeKey) {
         self.core.pubsub.node_up(node);
         self.core.streams.node_changed(node);

@@ -21,7 +21,8 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::Supervisor;
 use crate::services::Core;
 
-/// The shared services and the protocols built on them. Cluster events are handled until this is dropped.
+/// The shared services and the protocols built on them. Cluster events are handled until this is
+/// dropped.
 pub struct Actors {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
@@ -50,6 +51,7 @@ impl Actors {
             core.teams.child(),
             hosted.child(),
         ]);
+
         let root = Supervisor {
             environment: core.environment.clone(),
             metrics: core.metrics.clone(),
@@ -65,6 +67,7 @@ impl Actors {
             erasure,
             supervisor,
         });
+
         actors.join_cluster();
         actors.realtime.join_nodes().await;
         actors.core.queues.join_nodes().await;
@@ -78,6 +81,7 @@ impl Actors {
         if self.core.cluster.is_alone() {
             return;
         }
+
         let mut members = self.core.cluster.members();
         self.core
             .cluster

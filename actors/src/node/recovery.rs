@@ -1,11 +1,13 @@
-//! Prepares a restored store for the workers and readers that have outlived the restore, before the node serves them.
+//! Prepares a restored store for the workers and readers that have outlived the restore, before the
+//! node serves them.
 //!
-//! Every step may be repeated. So several nodes can start at once, and a node that is killed midway just starts again.
+//! Every step may be repeated. So several nodes can start at once, and a node that is killed midway
+//! just starts again.
 //!
-//! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a restore of PostgreSQL.
-//! The node then sends `Event::Restored` to every open task. The state machine revokes the claim and skips attempt
-//! numbers, or fails a task that cannot be replayed, so workers need no special code.
-//! `protocol/src/streams/generation.rs` covers readers.
+//! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a
+//! restore of PostgreSQL. The node then sends `Event::Restored` to every open task. The state
+//! machine revokes the claim and skips attempt numbers, or fails a task that cannot be replayed, so
+//! workers need no special code. `protocol/src/streams/generation.rs` covers readers.
 
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     let Some(at) = store.pending_restore(core.environment.now()).await? else {
         return Ok(());
     };
+
     tracing::info!("the store was restored from a backup; resetting its open tasks");
     let mut conversation = None;
     while let Some(last) = store
@@ -33,6 +36,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     {
         conversation = Some(last);
     }
+
     let mut after = None;
     let mut tasks = 0_usize;
     loop {
@@ -42,6 +46,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
         tasks += page.len();
         reset(core, &page, at).await?;
     }
+
     store.finish_restore().await?;
     tracing::info!(tasks, "the restored store is ready");
     Ok(())
@@ -60,6 +65,7 @@ async fn reset(core: &Core, tasks: &[RestoredTask], at: Timestamp) -> StoreResul
             )
         })
         .collect();
+
     for _ in 0..TRIES_MAX {
         let answers = core.queues.calls.apply_all(events.clone()).await;
         // A task that has ended or was deleted meanwhile is refused with a client error.
@@ -72,6 +78,7 @@ async fn reset(core: &Core, tasks: &[RestoredTask], at: Timestamp) -> StoreResul
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
+
     Err(StoreError::Unavailable(
         "the store was restored from a backup, but the node could not recover the open tasks. Start the \
          node again"

@@ -62,6 +62,7 @@ pub(super) fn build(parts: Parts) -> Core {
         parts.metrics,
         parts.shards,
     );
+
     let Context {
         cluster,
         environment,
@@ -75,6 +76,7 @@ pub(super) fn build(parts: Parts) -> Core {
         cluster.clone(),
         limits,
     );
+
     let online = Online::new(presence.clone(), environment.clone(), metrics.clone());
     let connections = Arc::new(Connections::new(environment.clone()));
     let analytics = Analytics::new(&context, reports.figures);
@@ -91,6 +93,7 @@ pub(super) fn build(parts: Parts) -> Core {
         addresses.clone(),
         streams.clone(),
     );
+
     let changes = AgentChanges::new(&context, notices.clone(), presence.clone());
     let task_channels = TaskChannels::new(&context);
     let files = Files::new(
@@ -106,6 +109,7 @@ pub(super) fn build(parts: Parts) -> Core {
         parts.queue,
         parts.tasks.require_base_price,
     );
+
     let hints = queues.hints.clone();
     let _once = notices
         .on_agent_changed
@@ -122,6 +126,7 @@ pub(super) fn build(parts: Parts) -> Core {
         ledger: &parts.ledger,
         settings: &parts.tasks,
     };
+
     let TaskServices {
         tasks,
         handoffs,
@@ -130,6 +135,7 @@ pub(super) fn build(parts: Parts) -> Core {
         rules,
         usage,
     } = task_services::build(dependencies, parts.conversations);
+
     let mailboxes = Mailboxes::new(&context, analytics.clone());
     let effects = DealEffects::new(&context, &queues);
     let negotiations = Arc::new(Negotiations::new(
@@ -138,6 +144,7 @@ pub(super) fn build(parts: Parts) -> Core {
         parts.server_key,
         effects.clone(),
     ));
+
     let teams = Arc::new(Teams::new(&context, effects.clone()));
     Core {
         sweeper: Sweeper::new(&queues, &online, &notices),

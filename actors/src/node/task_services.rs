@@ -1,4 +1,5 @@
-//! Builds the task services and the subjects on top of them. A service can use only those that are built before it.
+//! Builds the task services and the subjects on top of them. A service can use only those that are
+//! built before it.
 
 use std::sync::Arc;
 
@@ -47,7 +48,8 @@ use crate::tasks::submitter::Submitter;
 use crate::tasks::traces::Traces;
 use crate::usage::Usage;
 
-/// Builds a service from clones of the named variables, and from any further fields after the semicolon.
+/// Builds a service from clones of the named variables, and from any further fields after the
+/// semicolon.
 macro_rules! service {
     ($service:ident: $($shared:ident),* $(; $($field:ident: $value:expr),*)?) => {
         Arc::new($service { $($shared: $shared.clone(),)* $($($field: $value),*)? })

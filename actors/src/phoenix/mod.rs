@@ -1,5 +1,5 @@
-//! The Phoenix Channels protocol: [`socket`] runs connections and joins; [`channels`] authorises joins and handles the
-//! events of each topic.
+//! The Phoenix Channels protocol: [`socket`] runs connections and joins; [`channels`] authorises
+//! joins and handles the events of each topic.
 
 pub mod channels;
 pub mod socket;

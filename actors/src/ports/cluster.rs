@@ -1,7 +1,7 @@
 //! The port to the other nodes of a cluster. A single node uses [`SingleNode`].
 //!
-//! On any transport, messages to a node arrive once and in order; when that fails, both sides get [`Event::Reset`].
-//! Calls to a receiver are serialised per peer, and it must never block.
+//! On any transport, messages to a node arrive once and in order; when that fails, both sides get
+//! [`Event::Reset`]. Calls to a receiver are serialised per peer, and it must never block.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ pub trait Cluster: Send + Sync + 'static {
         false
     }
 
-    /// Watches the live nodes. A node is listed from before its [`Event::Up`] until its [`Event::Down`].
+    /// Watches the live nodes. A node is listed from before its [`Event::Up`] until its
+    /// [`Event::Down`].
     fn members(&self) -> watch::Receiver<Arc<Members>>;
 
     /// Returns `false` if the node is down, or if its backlog is full, which resets the session.
@@ -95,6 +96,7 @@ impl SingleNode {
             suspect: false,
             central: true,
         }];
+
         Self {
             me,
             members: watch::Sender::new(Arc::new(Members {

@@ -60,8 +60,9 @@ impl Environment {
         self.clock.monotonic_us()
     }
 
-    /// The part of an id after its timestamp: a counter, then random bits. Ids generated here within one millisecond
-    /// sort in creation order, except when the counter wraps, every 2^26 ids.
+    /// The part of an id after its timestamp: a counter, then random bits. Ids generated here
+    /// within one millisecond sort in creation order, except when the counter wraps, every 2^26
+    /// ids.
     #[must_use]
     pub fn id_entropy(&self) -> IdEntropy {
         let mut bytes: IdEntropy = self.random();

@@ -1,6 +1,6 @@
-//! The port to the store: one method per transaction. Decisions are made by `muster-protocol` and by callers; the store
-//! compares and sets, and refuses what no longer fits. Time is an argument. Every backend passes the same conformance
-//! suite.
+//! The port to the store: one method per transaction. Decisions are made by `muster-protocol` and
+//! by callers; the store compares and sets, and refuses what no longer fits. Time is an argument.
+//! Every backend passes the same conformance suite.
 
 mod admin;
 mod app_history;
@@ -96,7 +96,8 @@ pub use self::waits::WaitStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
 pub use self::work::{ChildOrigin, DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
 
-/// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.
+/// Why a transaction failed. Nothing was changed, unless the database became unreachable during the
+/// commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error("not found")]
@@ -188,7 +189,8 @@ pub(crate) fn if_found<T>(read: StoreResult<T>) -> StoreResult<Option<T>> {
 /// Cap on the reported total of a list.
 pub const COUNTED_MAX: u64 = 10_000;
 
-/// What a transaction does about rows that another transaction has locked. Only PostgreSQL has such locks.
+/// What a transaction does about rows that another transaction has locked. Only PostgreSQL has such
+/// locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Locks {
     /// It waits, since most locks are held for a round trip or two.
@@ -316,39 +318,41 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Suspension>;
 
-    /// Adds a credential. An owner may have `live_max` live keys and tokens, plus `live_max` sessions. At the limit a
-    /// key is rejected, while a session revokes the oldest one, whose id is returned. `NotFound`: the parent or issuing
-    /// credential is no longer live.
+    /// Adds a credential. An owner may have `live_max` live keys and tokens, plus `live_max`
+    /// sessions. At the limit a key is rejected, while a session revokes the oldest one, whose id
+    /// is returned. `NotFound`: the parent or issuing credential is no longer live.
     async fn create_credential(
         &self,
         credential: Credential,
         hash: SecretHash,
         live_max: usize,
     ) -> StoreResult<Vec<CredentialId>>;
-    /// Deletes up to `rows_max` credentials that ended before `ended_before`, and their webhooks. Returns the number of
-    /// credentials deleted.
+    /// Deletes up to `rows_max` credentials that ended before `ended_before`, and their webhooks.
+    /// Returns the number of credentials deleted.
     async fn purge_credentials(
         &self,
         ended_before: Timestamp,
         rows_max: usize,
     ) -> StoreResult<usize>;
-    /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a suspended user's token.
+    /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a
+    /// suspended user's token.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
     /// Reads a credential, even a revoked one.
     async fn credential(&self, id: CredentialId) -> StoreResult<Credential>;
     /// Includes revoked credentials.
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;
-    /// Revocations since `at`, oldest first; `after` breaks ties at exactly that time. Pollers should overlap their
-    /// queries, to allow for clock skew and slow commits.
+    /// Revocations since `at`, oldest first; `after` breaks ties at exactly that time. Pollers
+    /// should overlap their queries, to allow for clock skew and slow commits.
     async fn credentials_ended_since(
         &self,
         at: Timestamp,
         after: Option<CredentialId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>>;
-    /// Revokes a credential and deletes the webhooks created with it. For an agent's key, this cascades to its sessions
-    /// and the keys it issued, recursively. For a user's token it cascades only if `derived` is set, since the token
-    /// may have registered a whole fleet. Returns all revoked ids, those of app keys too.
+    /// Revokes a credential and deletes the webhooks created with it. For an agent's key, this
+    /// cascades to its sessions and the keys it issued, recursively. For a user's token it cascades
+    /// only if `derived` is set, since the token may have registered a whole fleet. Returns all
+    /// revoked ids, those of app keys too.
     async fn revoke_credential(
         &self,
         owner: Owner,
@@ -356,8 +360,8 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
         derived: bool,
     ) -> StoreResult<Vec<CredentialId>>;
-    /// Revokes `old` and its sessions, and adds `new` for the same owner, which inherits everything else created with
-    /// `old`. Returns the new credential as stored and the revoked ids.
+    /// Revokes `old` and its sessions, and adds `new` for the same owner, which inherits everything
+    /// else created with `old`. Returns the new credential as stored and the revoked ids.
     async fn rotate_credential(
         &self,
         old: CredentialId,
@@ -365,7 +369,8 @@ pub trait AccountStore: Send + Sync + 'static {
         hash: SecretHash,
     ) -> StoreResult<(Credential, Vec<CredentialId>)>;
 
-    /// Adds an agent with its first key. The DID must be unique. `NotFound`: the key's issuer is no longer live.
+    /// Adds an agent with its first key. The DID must be unique. `NotFound`: the key's issuer is no
+    /// longer live.
     async fn create_agent(
         &self,
         agent: Agent,
@@ -383,15 +388,16 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn update_agent(&self, read: &Agent, new: Agent) -> StoreResult<()>;
     /// Whether `key` is a former signing key of the agent.
     async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
-    /// Sets an agent's status. A ban deletes its webhooks and expires the messages it has sent that are still open.
-    /// During a suspension its webhooks receive only the suspension event.
+    /// Sets an agent's status. A ban deletes its webhooks and expires the messages it has sent that
+    /// are still open. During a suspension its webhooks receive only the suspension event.
     async fn set_agent_status(
         &self,
         id: AgentId,
         status: AgentStatus,
         now: Timestamp,
     ) -> StoreResult<Agent>;
-    /// Agents barred from connecting and updated since `at`. Ordered and paged like [`Self::credentials_ended_since`].
+    /// Agents barred from connecting and updated since `at`. Ordered and paged like
+    /// [`Self::credentials_ended_since`].
     async fn agents_stopped_since(
         &self,
         at: Timestamp,
@@ -443,8 +449,9 @@ pub type BlockedPairs = HashMap<AgentId, Option<Timestamp>>;
 /// Tasks, hirings and their notes.
 #[async_trait]
 pub trait TaskStore: Send + Sync + 'static {
-    /// Atomically adds a task and its hiring, if any, and posts its escrow (`Task::entries_at_creation`).
-    /// `AlreadyExists`: the request named in its payment has already created a task.
+    /// Atomically adds a task and its hiring, if any, and posts its escrow
+    /// (`Task::entries_at_creation`). `AlreadyExists`: the request named in its payment has already
+    /// created a task.
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()>;
     async fn task(&self, id: TaskId) -> StoreResult<Task>;
     /// For a caller that sends the task to nobody.
@@ -452,10 +459,11 @@ pub trait TaskStore: Send + Sync + 'static {
     /// The task created by a request with an idempotency key.
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task>;
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>>;
-    /// Ends a pending or in-progress task, settles its escrow and updates its provider's counts. `Fenced`: another
-    /// owner has claimed the stream, or some chunks are not stored.
+    /// Ends a pending or in-progress task, settles its escrow and updates its provider's counts.
+    /// `Fenced`: another owner has claimed the stream, or some chunks are not stored.
     async fn finish_task(&self, finish: Finish) -> StoreResult<Task>;
-    /// Moves a pending task and its hiring to another provider. `Fenced`: another owner has claimed the stream.
+    /// Moves a pending task and its hiring to another provider. `Fenced`: another owner has claimed
+    /// the stream.
     async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task>;
     /// A task's events, oldest first.
     async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>>;
@@ -514,14 +522,15 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
-    /// Whether a node without the feature may return in a rollback, or was in the cluster within the last minute.
+    /// Whether a node without the feature may return in a rollback, or was in the cluster within
+    /// the last minute.
     async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool)
     -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.
     async fn clean_up(&self) -> StoreResult<()>;
 
-    /// Records a node's clock against the store's, and returns the readings of all nodes that share the store. A
-    /// single-node store returns none.
+    /// Records a node's clock against the store's, and returns the readings of all nodes that share
+    /// the store. A single-node store returns none.
     async fn compare_clocks(&self, _node: &str, _clock: fn() -> Timestamp) -> StoreResult<Clocks> {
         Ok(Clocks::default())
     }

@@ -1,4 +1,5 @@
-//! The port to a tracing backend. Of a task's content, only its usage, the names of its steps and the types of their errors pass it.
+//! The port to a tracing backend. Of a task's content, only its usage, the names of its steps and
+//! the types of their errors pass it.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;

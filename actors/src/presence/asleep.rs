@@ -1,5 +1,6 @@
-//! Compact storage for topics with no local watcher or member and few remote entries, mostly the own topics of remote
-//! agents. A full topic takes about a kilobyte; a sleeping one takes a tenth of that.
+//! Compact storage for topics with no local watcher or member and few remote entries, mostly the
+//! own topics of remote agents. A full topic takes about a kilobyte; a sleeping one takes a tenth
+//! of that.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ const METAS_MAX: usize = 4;
 pub(super) struct Asleep(HashMap<SmolStr, Vec<(SmolStr, Arc<Meta>)>>);
 
 impl Asleep {
-    /// Applies a remote change to a topic that is not awake. Returns `false` if the topic must be woken first.
+    /// Applies a remote change to a topic that is not awake. Returns `false` if the topic must be
+    /// woken first.
     pub fn note(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>) -> bool {
         if let Some(metas) = self.0.get_mut(&id.topic) {
             let is_other =
@@ -34,17 +36,19 @@ impl Asleep {
             self.0
                 .insert(id.topic.clone(), vec![(id.key.clone(), meta.clone())]);
         }
+
         true
     }
 
-    /// Puts an unwatched topic to sleep if it has few entries, all remote, and returns whether it did. An empty topic
-    /// is accepted but not stored.
+    /// Puts an unwatched topic to sleep if it has few entries, all remote, and returns whether it
+    /// did. An empty topic is accepted but not stored.
     pub fn takes(&mut self, topic: &SmolStr, presence: &TopicPresence) -> bool {
         let may_sleep = |meta: &Arc<Meta>| track_number(meta.id) != meta.id;
         let metas: Vec<_> = presence.metas().take(METAS_MAX + 1).collect();
         if metas.len() > METAS_MAX || !metas.iter().all(|(_, meta)| may_sleep(meta)) {
             return false;
         }
+
         if !metas.is_empty() {
             let metas = metas
                 .into_iter()
@@ -52,6 +56,7 @@ impl Asleep {
                 .collect();
             self.0.insert(topic.clone(), metas);
         }
+
         true
     }
 

@@ -1,11 +1,11 @@
 //! Tracks who is on each topic and publishes it to watchers.
 //!
-//! All snapshots and diffs of a topic are sent from here, in one order. Changes are coalesced for [`COALESCE_MS`] into
-//! one diff. New watchers get their snapshot in the same flush, right after that diff, so each sees every entry once.
-//! The first change after a pause is sent at once.
+//! All snapshots and diffs of a topic are sent from here, in one order. Changes are coalesced for
+//! [`COALESCE_MS`] into one diff. New watchers get their snapshot in the same flush, right after
+//! that diff, so each sees every entry once. The first change after a pause is sent at once.
 //!
-//! A flush sends local changes to the other nodes first. Remote changes arrive as ordinary commands, apply to the same
-//! topics, and reach watchers with the next flush.
+//! A flush sends local changes to the other nodes first. Remote changes arrive as ordinary
+//! commands, apply to the same topics, and reach watchers with the next flush.
 
 mod actor;
 mod asleep;
@@ -186,6 +186,7 @@ impl Tracked {
         if self.shown == *shown {
             return;
         }
+
         self.shown = shown.clone();
         let topic = self.topic.clone();
         let key = self.key.clone();
@@ -270,8 +271,8 @@ impl Presence {
         }
     }
 
-    /// Sends `presence_state` to an outlet, then every diff. Both omit the `hidden` keys, entries that `viewer` may not
-    /// see, and entries outside `view`.
+    /// Sends `presence_state` to an outlet, then every diff. Both omit the `hidden` keys, entries
+    /// that `viewer` may not see, and entries outside `view`.
     #[must_use]
     pub fn watch(
         self: &Arc<Self>,
@@ -288,6 +289,7 @@ impl Presence {
             view: Arc::new(view),
             hidden,
         };
+
         let _closed = self.inbox.push_always(Command::Watch {
             topic: topic.clone(),
             watcher,
@@ -312,8 +314,8 @@ impl Presence {
         let _closed = self.inbox.push_always(Command::Hide { viewer, hidden });
     }
 
-    /// Sends an event to the topic's watchers that can see `key`, on all nodes. On other nodes it is ordered after all
-    /// earlier changes.
+    /// Sends an event to the topic's watchers that can see `key`, on all nodes. On other nodes it
+    /// is ordered after all earlier changes.
     pub fn tell(&self, topic: &str, key: &str, event: &'static str, payload: Json) {
         let command = Command::Tell {
             topic: topic.into(),
@@ -324,7 +326,8 @@ impl Presence {
         let _closed = self.inbox.push_always(command);
     }
 
-    /// Call once a second. Disconnects stalled watchers, and sends peers a digest so they can detect missed changes.
+    /// Call once a second. Disconnects stalled watchers, and sends peers a digest so they can
+    /// detect missed changes.
     pub fn every_second(&self) {
         let _closed = self.inbox.push_always(Command::Second);
     }
@@ -335,15 +338,18 @@ impl Presence {
         if matches!(wake, Wake::Tick) {
             state.tick_pending = false;
         }
+
         for command in self.inbox.take() {
             state.apply(command, self);
         }
+
         if !state.has_news() {
             return std::mem::take(&mut state.told);
         }
         if state.tick_pending {
             return Vec::new();
         }
+
         let now_ms = self.environment.monotonic_ms();
         let due_ms = state.flushed_at_ms.map_or(now_ms, |at| at + COALESCE_MS);
         if due_ms > now_ms {
@@ -351,6 +357,7 @@ impl Presence {
             myself.send_after(Duration::from_millis(due_ms - now_ms), || Wake::Tick);
             return Vec::new();
         }
+
         state.flush(self);
         // Measured from the end of the flush, so a large one leaves time for other work.
         state.flushed_at_ms = Some(self.environment.monotonic_ms());
@@ -516,10 +523,12 @@ impl State {
                 self.dirty.insert(name);
             }
         }
+
         self.tell_from_across(node);
     }
 
-    /// Updates a viewer's hidden keys, and sends the difference as leaves and joins to its watchers only.
+    /// Updates a viewer's hidden keys, and sends the difference as leaves and joins to its watchers
+    /// only.
     fn hide(&mut self, viewer: AgentId, hidden: Option<&Arc<Hidden>>, node: &Arc<Presence>) {
         for (name, topic) in &mut self.topics {
             let behind = topic.behind.iter_mut().map(|behind| &mut behind.watcher);
@@ -528,6 +537,7 @@ impl State {
                     watcher.hidden = hidden.cloned();
                 }
             }
+
             let mut diffs = HashMap::new();
             for watcher in topic
                 .watchers
@@ -549,6 +559,7 @@ impl State {
                     diffs.insert(watcher.outlet.id(), bytes);
                 }
             }
+
             topic.tell(name, node, |watcher| diffs.remove(&watcher.outlet.id()));
         }
     }

@@ -1,4 +1,5 @@
-//! Presence observers: callbacks that learn which keys joined or left, and relay that in their own format.
+//! Presence observers: callbacks that learn which keys joined or left, and relay that in their own
+//! format.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ pub type Changes = Vec<(SmolStr, Option<Json>)>;
 
 /// Receives a topic's presence changes.
 pub trait Observer: Send + Sync + 'static {
-    /// Called first with the full state, then with changes. Runs on the presence actor, so it must not block.
+    /// Called first with the full state, then with changes. Runs on the presence actor, so it must
+    /// not block.
     fn observe(&self, changes: Changes);
 }
 
@@ -58,6 +60,7 @@ impl Presence {
             number,
             observer,
         });
+
         Observing {
             presence: self.clone(),
             topic,
@@ -128,6 +131,7 @@ impl Topic {
                     .map(|meta| meta.fields.clone()),
             )
         };
+
         for observed in &mut self.observers {
             let changed: BTreeSet<&SmolStr> = match diff {
                 _ if !observed.has_begun => self.presence.metas().map(|(key, _)| key).collect(),
@@ -139,6 +143,7 @@ impl Topic {
                     .collect(),
                 None => continue,
             };
+
             observed.has_begun = true;
             observed
                 .observer

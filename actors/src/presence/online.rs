@@ -1,12 +1,14 @@
-//! Which agents are online: answered at once for discovery and hiring, and through [`Presence`] for watchers. An agent
-//! is online while it has a connection to any node; presence supplies those on other nodes.
+//! Which agents are online: answered at once for discovery and hiring, and through [`Presence`] for
+//! watchers. An agent is online while it has a connection to any node; presence supplies those on
+//! other nodes.
 //!
-//! Hiring, alerts and the last-seen time give a disconnected agent `limits.agent_return_ms` to return, so a restart or
-//! network change fails no hiring. A node that has just started grants the same to agents it may have had. Presence has
-//! no grace period.
+//! Hiring, alerts and the last-seen time give a disconnected agent `limits.agent_return_ms` to
+//! return, so a restart or network change fails no hiring. A node that has just started grants the
+//! same to agents it may have had. Presence has no grace period.
 //!
-//! The node of an agent's last connection records when it was last seen. For a failed node, the first remaining node by
-//! name does. Two nodes that disagree on membership may both do so, which is harmless.
+//! The node of an agent's last connection records when it was last seen. For a failed node, the
+//! first remaining node by name does. Two nodes that disagree on membership may both do so, which
+//! is harmless.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -58,7 +60,8 @@ struct Connection {
     online_at: Timestamp,
     /// Whether the connection is also present on the agent's own topic.
     own_topic: bool,
-    /// The connection's presence entries. While the agent is unpublished, only other nodes see them.
+    /// The connection's presence entries. While the agent is unpublished, only other nodes see
+    /// them.
     tracked: Vec<Tracked>,
 }
 
@@ -83,12 +86,15 @@ impl Entry {
                     .for_each(|tracked| tracked.update(&shown));
                 continue;
             }
+
             let topic = if published { DISCOVERY } else { UNPUBLISHED };
             let mut tracked = vec![presence.track(topic, &key, shown.clone())];
             if published && connection.own_topic {
                 tracked.push(presence.track(agent_topic(self.agent.id), &key, shown));
             }
-            // Drop the old entries after tracking the new, so other nodes never see the agent offline.
+
+            // Drop the old entries after tracking the new, so other nodes never see the agent
+            // offline.
             connection.tracked = tracked;
         }
     }
@@ -112,8 +118,8 @@ impl Drop for OnlineGuard {
     }
 }
 
-/// Keeps an agent's closed connections in presence until it is dropped. It spans the replacement of a join, so that
-/// the agent does not go offline between the old join and the new.
+/// Keeps an agent's closed connections in presence until it is dropped. It spans the replacement of
+/// a join, so that the agent does not go offline between the old join and the new.
 pub struct OnlineHold {
     online: Arc<Online>,
     agent: AgentId,
@@ -143,14 +149,15 @@ impl Online {
         })
     }
 
-    /// Counts changes to agent records. Sample it before reading a record, to detect whether the record passed to
-    /// [`Self::appear`] may be stale.
+    /// Counts changes to agent records. Sample it before reading a record, to detect whether the
+    /// record passed to [`Self::appear`] may be stale.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// Registers a connection of an agent. With `own_topic`, the agent is also tracked on its `agent:<id>` topic.
+    /// Registers a connection of an agent. With `own_topic`, the agent is also tracked on its
+    /// `agent:<id>` topic.
     #[must_use]
     pub fn appear(self: &Arc<Self>, agent: Arc<Agent>, own_topic: bool) -> OnlineGuard {
         let online_at = self.environment.now();
@@ -165,6 +172,7 @@ impl Online {
             published: false,
             holds: 0,
         };
+
         let entry = agents.entry(agent_id).or_insert_with(none);
         entry.connections.push(Connection {
             id,
@@ -173,10 +181,12 @@ impl Online {
             own_topic,
             tracked: Vec::new(),
         });
+
         // The record was read before locking, so a concurrent update may have stored a newer one.
         if agent.recency() > entry.agent.recency() {
             entry.agent = agent;
         }
+
         entry.show(&self.presence);
         self.metrics
             .agents_online
@@ -204,10 +214,12 @@ impl Online {
         let Some(entry) = agents.get_mut(&agent) else {
             return;
         };
+
         change(entry);
         if entry.holds > 0 {
             return;
         }
+
         entry.connections.retain(|connection| !connection.is_closed);
         if entry.connections.is_empty() {
             agents.remove(&agent);
@@ -220,8 +232,8 @@ impl Online {
         }
     }
 
-    /// Applies a record changed on any node to the metas of the agent's local connections, which notifies watchers. A
-    /// stale record is ignored.
+    /// Applies a record changed on any node to the metas of the agent's local connections, which
+    /// notifies watchers. A stale record is ignored.
     pub fn refresh(&self, agent: &Arc<Agent>) {
         self.changes.fetch_add(1, Ordering::Release);
         self.note(agent);
@@ -245,8 +257,8 @@ impl Online {
         self.agents.read().keys().copied().collect()
     }
 
-    /// Counts a change made on another node. Returns whether the agent is connected here, in which case the caller must
-    /// reload its record and pass it to [`Self::note`].
+    /// Counts a change made on another node. Returns whether the agent is connected here, in which
+    /// case the caller must reload its record and pass it to [`Self::note`].
     #[must_use]
     pub fn changed_elsewhere(&self, agent: AgentId) -> bool {
         self.changes.fetch_add(1, Ordering::Release);
@@ -272,8 +284,8 @@ impl Online {
             .min()
     }
 
-    /// Whether an offline agent is in its grace period: it disconnected within `within_ms`, or this node started too
-    /// recently to know.
+    /// Whether an offline agent is in its grace period: it disconnected within `within_ms`, or this
+    /// node started too recently to know.
     #[must_use]
     pub fn may_return(&self, agent: &Agent, within_ms: u64) -> bool {
         if self.up_ms() < within_ms && agent.created_at < self.began.0 {
@@ -302,7 +314,8 @@ impl Online {
         self.agents.read().contains_key(&agent)
     }
 
-    /// Matching online agents visible to `viewer`, best match first, excluding `except`. Availability is self-reported.
+    /// Matching online agents visible to `viewer`, best match first, excluding `except`.
+    /// Availability is self-reported.
     #[must_use]
     pub fn find(
         &self,
@@ -313,6 +326,7 @@ impl Online {
     ) -> Vec<Found> {
         let wanted = query.availability();
         let agents = self.agents.read();
+
         // Prefer the local record of an agent that is also connected elsewhere.
         let known = |agent: AgentId| agents.contains_key(&agent) || except.contains(&agent);
         let mut found = self.presence.elsewhere().find(query, viewer, known);
@@ -324,6 +338,7 @@ impl Online {
                 .filter(|entry| entry.agent.is_visible_to(viewer))
                 .map(|entry| Found::new(&entry.agent, entry.said)),
         );
+
         drop(agents);
         found.sort_by(|a, b| a.order(b, query.sort_by));
         found.truncate(limit);
@@ -347,9 +362,9 @@ impl Online {
         ids
     }
 
-    /// Takes the agents that have been offline for at least `after_ms`, with the elapsed milliseconds, for recording
-    /// their last-seen time. Covers agents whose last connection was to this node and, on the first node only, the
-    /// agents of failed nodes.
+    /// Takes the agents that have been offline for at least `after_ms`, with the elapsed
+    /// milliseconds, for recording their last-seen time. Covers agents whose last connection was to
+    /// this node and, on the first node only, the agents of failed nodes.
     #[must_use]
     pub fn take_gone(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();
@@ -362,6 +377,7 @@ impl Online {
         if !lost.is_empty() && self.presence.is_first_of_nodes() {
             gone.extend(lost);
         }
+
         gone.retain(|agent, _| !self.contains(*agent));
         gone.values_mut()
             .for_each(|went_ms| *went_ms = now_ms.saturating_sub(*went_ms));
@@ -388,6 +404,7 @@ fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> PublicMeta 
         did: &agent.did,
         metadata: &agent.metadata,
     });
+
     let facts = Facts {
         capabilities: agent.capabilities.clone(),
         reputation: agent.reputation(),
@@ -398,6 +415,7 @@ fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> PublicMeta 
             audience: agent.visible_to.clone(),
         }),
     };
+
     PublicMeta {
         fields,
         facts: Arc::new(facts),

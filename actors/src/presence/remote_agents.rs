@@ -18,7 +18,8 @@ use smol_str::SmolStr;
 #[derive(Default)]
 pub(crate) struct RemoteAgents {
     agents: RwLock<HashMap<AgentId, Vec<Connection>>>,
-    /// Agents lost with a failed node and when (monotonic milliseconds), until `take_lost` collects them.
+    /// Agents lost with a failed node and when (monotonic milliseconds), until `take_lost` collects
+    /// them.
     lost: Mutex<HashMap<AgentId, u64>>,
     /// Times of all recent disconnects, including local ones.
     left: Mutex<HashMap<AgentId, u64>>,
@@ -44,8 +45,8 @@ struct Names {
 }
 
 impl RemoteAgents {
-    /// Applies changes to remote entries. `lost` means they result from a node failure, so that node cannot record when
-    /// its agents were last seen.
+    /// Applies changes to remote entries. `lost` means they result from a node failure, so that
+    /// node cannot record when its agents were last seen.
     pub fn note(&self, changes: &[Change], lost: bool, now_ms: u64) {
         let is_agent =
             |change: &&Change| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());
@@ -53,11 +54,13 @@ impl RemoteAgents {
         if changes.peek().is_none() {
             return;
         }
+
         let mut agents = self.agents.write();
         for Change { id, meta } in changes {
             let Ok(agent) = id.key.parse::<AgentId>() else {
                 continue;
             };
+
             let connections = agents.entry(agent).or_default();
             connections.retain(|connection| connection.track != id.track);
             if let Some(meta) = meta {
@@ -66,6 +69,7 @@ impl RemoteAgents {
                 } else {
                     None
                 };
+
                 // Most agents have one connection.
                 connections.reserve_exact(1);
                 connections.push(Connection {
@@ -130,6 +134,7 @@ impl RemoteAgents {
                 found.push(Found::connected(*agent, name, did, *status, &meta.facts));
             }
         }
+
         found
     }
 

@@ -34,7 +34,8 @@ impl Presence {
         self.note(FromNode::Reset(node));
     }
 
-    /// Queues a peer's message, or drops it if the inbox is over its byte limit. The gap is detected within a second.
+    /// Queues a peer's message, or drops it if the inbox is over its byte limit. The gap is
+    /// detected within a second.
     pub fn node_said(&self, node: NodeKey, message: Message) {
         let bytes = message.bytes();
         let waiting = self.said_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -47,6 +48,7 @@ impl Presence {
                 .inc();
             return;
         }
+
         self.note(FromNode::Said(node, message));
     }
 
@@ -55,7 +57,8 @@ impl Presence {
         &self.elsewhere
     }
 
-    /// Whether this node runs the cluster's singleton jobs. While nodes disagree on membership, two or none may.
+    /// Whether this node runs the cluster's singleton jobs. While nodes disagree on membership, two
+    /// or none may.
     pub fn is_first_of_nodes(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
@@ -90,6 +93,7 @@ impl State {
                         metas.map(|(key, meta)| (EntryId::new(topic, key, meta.id), meta.clone()))
                     });
                     self.replicas.record(entries);
+
                     for (name, _) in self
                         .topics
                         .iter()
@@ -98,6 +102,7 @@ impl State {
                         self.replicas.watch(name, true);
                     }
                 }
+
                 self.replicas.up(&peer, &mut out);
             }
             FromNode::Down(peer) => self.replicas.down(&peer, &mut out),
@@ -108,22 +113,26 @@ impl State {
                 self.replicas.receive(&peer, message, &mut out);
             }
         }
+
         node.elsewhere
             .note(&out.changes, is_lost, node.environment.monotonic_ms());
         self.absorb(out, node);
     }
 
-    /// Sends pending local changes to all peers, unless the last went only just now and nobody waits.
+    /// Sends pending local changes to all peers, unless the last went only just now and nobody
+    /// waits.
     pub(super) fn push_across(&mut self, node: &Arc<Presence>) {
         let now_ms = node.environment.monotonic_ms();
         if now_ms < self.next_push_ms && self.told.is_empty() {
             return;
         }
+
         // Flushes are far enough apart for a small cluster.
         let interval_ms = self.replicas.push_interval_ms();
         if self.replicas.has_news() && interval_ms > super::COALESCE_MS {
             self.next_push_ms = now_ms + interval_ms;
         }
+
         let mut out = Outcome::default();
         self.replicas.push(&mut out);
         self.absorb(out, node);
@@ -162,6 +171,7 @@ impl State {
                 if !self.topics.contains_key(&id.topic) && self.asleep.note(&id, meta.as_ref()) {
                     continue;
                 }
+
                 let entry = self.topic(&id.topic);
                 match meta {
                     Some(meta) => entry.presence.put(&id.key, meta),
@@ -169,13 +179,16 @@ impl State {
                         entry.presence.untrack(&id.key, id.track);
                     }
                 }
+
                 if !self.dirty.contains(&id.topic) {
                     self.dirty.insert(id.topic);
                 }
             }
+
             let entries = i64::try_from(self.replicas.remote_entries()).unwrap_or(i64::MAX);
             node.metrics.presence_remote_entries.set(entries);
         }
+
         for tell in out.tells {
             if self.tells_bytes + tell.bytes() > node.tells_bytes_max {
                 out.counts.tells_refused += 1;
@@ -184,8 +197,10 @@ impl State {
                 self.tells.push(tell);
             }
         }
+
         for (to, message) in out.messages {
-            // A failed send is followed by a reset or node-down event, or is detected by the next digest.
+            // A failed send is followed by a reset or node-down event, or is detected by the next
+            // digest.
             let _sent = node.cluster.send(&to, cluster::Message::Presence(message));
         }
         self.count(&out.counts, node);
@@ -198,6 +213,7 @@ impl State {
             ("events", counts.tells_refused),
             ("too_large", counts.too_large),
         ];
+
         for (what, count) in refused.into_iter().filter(|(_, count)| *count > 0) {
             node.metrics
                 .presence_refused
@@ -205,16 +221,19 @@ impl State {
                 .inc_by(count);
             self.refused += count;
         }
+
         if counts.diverged > 0 {
             tracing::warn!(
                 "presence data is out of sync with another node; requesting a full copy from that node"
             );
         }
+
         let repairs = [
             ("changes", counts.asked_for_changes),
             ("whole", counts.asked_for_all),
             ("diverged", counts.diverged),
         ];
+
         for (how, count) in repairs.into_iter().filter(|(_, count)| *count > 0) {
             node.metrics
                 .presence_repairs

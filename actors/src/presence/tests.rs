@@ -53,6 +53,7 @@ impl World {
             name: "alone".into(),
             incarnation: 1,
         };
+
         let limits = Limits::default();
         let state = State::new(Replicas::new(&me, Bounds::from(&limits)), 0);
         let presence = Presence::new(environment, metrics, Arc::new(SingleNode::new(me)), &limits);
@@ -111,6 +112,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
     for _ in 0..20 {
         world.come(200);
     }
+
     let _watching = world
         .presence
         .watch("t", &outlet, Viewer::default(), View::Full, None);
@@ -120,6 +122,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
         0,
         "a join that is not answered yet waits for its state"
     );
+
     outlet.open(
         &muster_protocol::wire::phoenix::Ref::from_text("1"),
         &Json::empty_object(),
@@ -129,12 +132,15 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
         sink.queued_bytes() > 4_000,
         "the state is larger than the queue may be"
     );
+
     for _ in 0..10 {
         world.come(200);
         world.flush();
     }
+
     assert_eq!(world.state.topics["t"].behind.len(), 1);
     assert!(!sink.is_closed(), "it is behind, not too slow");
+
     // The watcher takes a little now and then: that is progress.
     for _ in 0..4 {
         world.clock.0.fetch_add(STALL_MS, Ordering::Relaxed);
@@ -143,6 +149,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
         world.presence.every_second();
         world.flush();
     }
+
     assert!(!sink.is_closed());
     pipe.allow(1_000_000);
     sink.flush().unwrap();
@@ -152,6 +159,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
         (1..10).contains(&diffs),
         "some diffs fitted behind it: {diffs}"
     );
+
     world.flush();
     assert_eq!(told(&pipe), (1, 0, 30), "then the whole state again");
     world.come(200);
@@ -169,6 +177,7 @@ fn a_watcher_that_takes_nothing_is_closed() {
         &muster_protocol::wire::phoenix::Ref::from_text("1"),
         &Json::empty_object(),
     );
+
     let _watching = world
         .presence
         .watch("t", &outlet, Viewer::default(), View::Full, None);
@@ -176,12 +185,14 @@ fn a_watcher_that_takes_nothing_is_closed() {
         world.come(300);
         world.flush();
     }
+
     for (waited_ms, closed) in [(0, false), (STALL_MS - 1, false), (1, true)] {
         world.clock.0.fetch_add(waited_ms, Ordering::Relaxed);
         world.presence.every_second();
         world.flush();
         assert_eq!(sink.is_closed(), closed);
     }
+
     assert_eq!(
         sink.close_code(),
         Some(muster_protocol::wire::websocket::CloseCode::Overloaded)

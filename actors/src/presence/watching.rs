@@ -1,5 +1,5 @@
-//! Sends each watcher of a topic a snapshot and then every diff. A watcher whose connection is full is skipped until it
-//! drains, and then gets a new snapshot.
+//! Sends each watcher of a topic a snapshot and then every diff. A watcher whose connection is full
+//! is skipped until it drains, and then gets a new snapshot.
 
 use std::sync::Arc;
 
@@ -45,7 +45,8 @@ pub(super) struct Topic {
     pub watchers: Roster<Watcher>,
     /// To be sent a snapshot with the next flush.
     pub newcomers: Roster<Watcher>,
-    /// Slow watchers, which are skipped until their connections drain. They then become newcomers again.
+    /// Slow watchers, which are skipped until their connections drain. They then become newcomers
+    /// again.
     pub behind: Roster<SlowWatcher>,
     /// Local callbacks that relay changes in their own format.
     pub observers: Vec<Observed>,
@@ -116,6 +117,7 @@ impl Watcher {
                 .inbox
                 .push_always(Command::Drained { topic, outlet });
         }));
+
         SlowWatcher {
             watcher: self,
             since_ms: node.environment.monotonic_ms(),
@@ -125,7 +127,8 @@ impl Watcher {
 }
 
 impl SlowWatcher {
-    /// Closes the connection if it has made no progress for [`STALL_MS`]. Returns whether it is closed.
+    /// Closes the connection if it has made no progress for [`STALL_MS`]. Returns whether it is
+    /// closed.
     pub fn has_stalled(&mut self, now_ms: u64) -> bool {
         let sink = self.watcher.outlet.sink();
         let taken_bytes = sink.taken_bytes();
@@ -138,6 +141,7 @@ impl SlowWatcher {
                 "the client is reading presence updates too slowly",
             );
         }
+
         sink.is_closed()
     }
 }
@@ -159,8 +163,10 @@ impl Topic {
             node.metrics.presence_diffs.inc();
             self.tell_diff(name, diff, node);
         }
+
         self.tell_observers(diff.as_ref());
         let newcomers = self.newcomers.take();
+
         // Collect the restricted metas, but only if a snapshot is needed.
         let metas = if newcomers.is_empty() {
             None
@@ -173,6 +179,7 @@ impl Topic {
             .filter(|(_, meta)| meta.facts.reserved.is_some())
             .map(|(_, meta)| meta.clone())
             .collect();
+
         let mut public = None;
         for watcher in newcomers {
             // The watcher's join is about to be answered, and the snapshot must follow that reply.
@@ -180,6 +187,7 @@ impl Topic {
                 self.newcomers.insert(watcher);
                 continue;
             }
+
             let snapshot = match *watcher.view {
                 View::Nobody => Json::empty_object(),
                 _ if watcher.sees_all() && reserved.iter().all(|meta| watcher.is_shown(meta)) => {
@@ -197,6 +205,7 @@ impl Topic {
                     .presence
                     .snapshot_of(|key, meta| watcher.sees(key, meta)),
             };
+
             let parts = around_shared_payload(&watcher.outlet, event::PRESENCE_STATE, &snapshot);
             match watcher.outlet.write(Class::Snapshot, &parts) {
                 Outcome::Taken => {
@@ -216,12 +225,14 @@ impl Topic {
         let Some(everything) = diff.payload(|_, _| true) else {
             return;
         };
+
         let mut burst = Burst::new(name, vec![(event::PRESENCE_DIFF, everything)]);
         let reserved: Vec<&RestrictedVisibility> = diff.reserved().collect();
         let mut public = public_part(&reserved, || {
             diff.payload(|_, meta| meta.facts.reserved.is_none())
         })
         .map(|payload| Burst::new(name, vec![(event::PRESENCE_DIFF, payload)]));
+
         self.tell(name, node, |watcher| match *watcher.view {
             View::Nobody => None,
             _ if watcher.sees_all()
@@ -263,12 +274,14 @@ impl Topic {
             .and_then(|meta| meta.facts.reserved.clone());
         let knows =
             |watcher: &Watcher| watcher.knows(key) && watcher.is_admitted(reserved.as_ref());
+
         for watcher in self.newcomers.iter().filter(|watcher| knows(watcher)) {
             // If the connection is full, the coming snapshot covers it.
             watcher
                 .outlet
                 .write(Class::Broadcast, &[burst.broadcast(&watcher.outlet)]);
         }
+
         self.tell(name, node, |watcher| {
             if knows(watcher) {
                 Some(burst.broadcast(&watcher.outlet))
@@ -300,8 +313,10 @@ impl Topic {
                 }
                 Outcome::Gone => return false,
             };
+
             true
         };
+
         batch::scope(|| self.watchers.retain_mut(write));
         for outlet in full {
             if let Some(watcher) = self.watchers.remove(outlet) {
@@ -318,8 +333,8 @@ impl Topic {
     }
 }
 
-/// The payload for watchers that may see no restricted entry: the majority, when there are many owners. Not encoded if
-/// nothing is restricted, since everyone then gets the full payload.
+/// The payload for watchers that may see no restricted entry: the majority, when there are many
+/// owners. Not encoded if nothing is restricted, since everyone then gets the full payload.
 fn public_part(
     reserved: &[&RestrictedVisibility],
     write: impl FnOnce() -> Option<Json>,
@@ -341,6 +356,7 @@ mod tests {
             Some(Json::empty_object())
         };
         assert!(public_part(&[], &mut write).is_none());
+
         let reserved = RestrictedVisibility {
             agent: AgentId::from_bytes([1; 16]),
             owner: None,

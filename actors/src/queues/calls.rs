@@ -29,7 +29,8 @@ fn weight(bytes: usize) -> usize {
     bytes.max(CALL_BYTES_PER_AGENT / BATCH_MAX)
 }
 
-/// The agent whose share an event counts against. Timeouts and the calls of clients use one common share.
+/// The agent whose share an event counts against. Timeouts and the calls of clients use one common
+/// share.
 fn share_owner(event: &Event) -> AgentId {
     match event {
         Event::Call(worker, ..) | Event::Claim(worker, _) => worker.agent,
@@ -86,7 +87,8 @@ impl Calls {
         }
     }
 
-    /// Remembers why a worker's output was refused, for the client to read should the worker give up.
+    /// Remembers why a worker's output was refused, for the client to read should the worker give
+    /// up.
     pub fn note_refusal(&self, principal: &Principal, task: TaskId, refusal: &Refusal) {
         if let Some(agent) = principal
             .agent
@@ -100,7 +102,8 @@ impl Calls {
         }
     }
 
-    /// Like [`Self::note_refusal`] for a request that was not read, and so may concern any of the worker's claims.
+    /// Like [`Self::note_refusal`] for a request that was not read, and so may concern any of the
+    /// worker's claims.
     pub async fn note_refusal_on_all(&self, principal: &Principal, refusal: &Refusal) {
         let claims = self
             .state
@@ -122,6 +125,7 @@ impl Calls {
             self.submit(task, event, reply).await;
             pending.push(answer);
         }
+
         let mut answers = Vec::new();
         for answer in pending {
             answers.push(answer.await);
@@ -140,7 +144,8 @@ impl Calls {
             .ok_or(ErrorCode::Internal)?
     }
 
-    /// Like [`Self::apply`], and returns only when the parts that the event has written can be read on every node.
+    /// Like [`Self::apply`], and returns only when the parts that the event has written can be read
+    /// on every node.
     pub(crate) async fn apply_and_show(
         &self,
         task: TaskId,
@@ -151,6 +156,7 @@ impl Calls {
             .effects
             .iter()
             .any(|effect| matches!(effect, Effect::Part(_)));
+
         // A lone node has given the stream its record already.
         if let Some(task) = job
             .task()
@@ -158,6 +164,7 @@ impl Calls {
         {
             let _stored_anyway = Box::pin(self.streams.catch_up(task)).await;
         }
+
         Ok((job, attempt))
     }
 
@@ -168,10 +175,13 @@ impl Calls {
             Err(refusal) if wait.needs_records() => return Err(refusal),
             _ => {}
         }
+
         if let Some(writes) = &wait.steps {
             context.admit_steps(task, writes).await?;
         }
-        // A task that wakes at its first wait does so at once for any task that is not its open child.
+
+        // A task that wakes at its first wait does so at once for any task that is not its open
+        // child.
         match wait
             .children
             .as_deref()
@@ -182,11 +192,13 @@ impl Calls {
         }
     }
 
-    /// The state machine knows only open children, and would take any other task for one that has ended.
+    /// The state machine knows only open children, and would take any other task for one that has
+    /// ended.
     async fn check_children(&self, parent: TaskId, tasks: &[TaskId]) -> Result<(), Refusal> {
         if tasks.is_empty() {
             return Ok(());
         }
+
         let children = self
             .state
             .context
@@ -196,6 +208,7 @@ impl Calls {
         if tasks.iter().all(|task| children.contains(task)) {
             return Ok(());
         }
+
         Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "tasks",
@@ -203,7 +216,8 @@ impl Calls {
         ))
     }
 
-    /// Builds the event for a worker's call. If it ends the claim or writes to the stream, first waits until earlier chunks are stored.
+    /// Builds the event for a worker's call. If it ends the claim or writes to the stream, first
+    /// waits until earlier chunks are stored.
     pub async fn after_chunks_stored(
         &self,
         caller: Caller,
@@ -215,6 +229,7 @@ impl Calls {
             self.state.context.upgrades.require(Feature::Waits).await?;
             self.admit_wait(task, wait).await?;
         }
+
         if act.follows_chunks() {
             let known = attempt.or_else(|| self.renew_in_memory(caller, task, None));
             let attempt = known.unwrap_or(1);
@@ -227,6 +242,7 @@ impl Calls {
             };
             self.streams.flush(task, caller.agent, claim).await?;
         }
+
         Ok(Event::Call(caller.into(), attempt, act))
     }
 
@@ -283,6 +299,7 @@ impl Calls {
         if let Some(attempt) = self.renew_in_memory(caller, task, named) {
             return Ok(attempt);
         }
+
         let at = self.state.now();
         let last = self.state.workers.lock().renewals.get(&task).copied();
         if let Some(last) =
@@ -290,12 +307,14 @@ impl Calls {
         {
             return Ok(last.attempt);
         }
+
         let (_, attempt) = self
             .apply(
                 task,
                 Event::Call(caller.into(), named, Act::Renew(Report::default())),
             )
             .await?;
+
         self.state.workers.lock().renewals.insert(
             task,
             Renewal {

@@ -39,7 +39,8 @@ pub(super) enum Command {
     /// Ends a waiting request once it is certain that there is no work for it.
     StopWaiting(u64),
     Unregister(u64),
-    /// A worker's message was refused unread, so the refusal may concern any of the worker's claims.
+    /// A worker's message was refused unread, so the refusal may concern any of the worker's
+    /// claims.
     Refused(u64, String),
     Hint(Lane, i64),
     Polled(Vec<(Lane, i64)>),

@@ -1,5 +1,6 @@
-//! The commands that the store has left out of a batch, because another transaction keeps a lock that they need. They join
-//! each following batch, ahead of newer commands, so a task's events stay in order.
+//! The commands that the store has left out of a batch, because another transaction keeps a lock
+//! that they need. They join each following batch, ahead of newer commands, so a task's events stay
+//! in order.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -14,7 +15,8 @@ use super::worker_table::WorkerTable;
 
 /// The pause before a batch that has nothing but deferred commands.
 pub(super) const RETRY: Duration = Duration::from_millis(25);
-/// A command keeps a share that other callers need too. When enough wait to fill one, they are refused sooner.
+/// A command keeps a share that other callers need too. When enough wait to fill one, they are
+/// refused sooner.
 const CROWDED: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]
@@ -47,6 +49,7 @@ impl Deferred {
         if blocked.is_empty() {
             return;
         }
+
         let new_job = |id: TaskId| {
             batch
                 .new_jobs
@@ -55,6 +58,7 @@ impl Deferred {
                 .cloned()
                 .map(Box::new)
         };
+
         for ((task, event), reply) in batch.events.iter().zip(std::mem::take(&mut replies.events)) {
             let command = match event.new_child().and_then(new_job) {
                 _ if !blocked.contains(task) => {
@@ -72,6 +76,7 @@ impl Deferred {
             };
             self.commands.push((*task, command));
         }
+
         for (task, reply) in replies
             .tasks
             .extract_if(.., |(task, _)| blocked.contains(task))
@@ -79,6 +84,7 @@ impl Deferred {
             self.commands
                 .extend(new_job(task).map(|job| (task, Command::AddTask(job, reply))));
         }
+
         for (turn, reply) in batch
             .new_turns
             .iter()
@@ -99,7 +105,8 @@ impl Deferred {
         })
     }
 
-    /// Adds the commands to a batch that is still empty. Those whose callers have waited for `timeout_ms` are refused.
+    /// Adds the commands to a batch that is still empty. Those whose callers have waited for
+    /// `timeout_ms` are refused.
     pub fn move_to(
         &mut self,
         batch: &mut Batch,
@@ -117,6 +124,7 @@ impl Deferred {
             .extract_if(|_, since_ms| now_ms >= *since_ms + timeout_ms)
             .map(|(task, _)| task)
             .collect();
+
         // The answer to this also undoes a refused call that was to end the claim.
         overdue.iter().for_each(|task| workers.confirm(*task));
         for (task, command) in self.commands.drain(..) {

@@ -35,7 +35,8 @@ const HEARTBEAT_MS: i64 = 2_000;
 pub(super) const DEAD_MS: i64 = 10_000;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(250);
 
-/// New jobs that wait for a batch. Each kind has its own room there, so that a burst of messages delays no task.
+/// New jobs that wait for a batch. Each kind has its own room there, so that a burst of messages
+/// delays no task.
 #[derive(Default)]
 struct Additions {
     tasks: VecDeque<(Job, Reply<bool>)>,
@@ -60,12 +61,14 @@ impl Additions {
             replies.tasks.push((job.id, reply));
             batch.new_jobs.push(job);
         }
+
         for (job, parent, event, reply) in self.children.drain(..self.children.len().min(BATCH_MAX))
         {
             batch.new_jobs.push(job);
             batch.events.push((parent, event));
             replies.events.push(reply);
         }
+
         let most = batch.new_jobs.len() + BATCH_MAX;
         while batch.new_jobs.len() < most
             && let Some((jobs, reply)) = self.messages.pop_front()
@@ -73,10 +76,12 @@ impl Additions {
             batch.new_jobs.extend(jobs);
             replies.commits.push(reply);
         }
+
         for (turn, reply) in self.turns.drain(..self.turns.len().min(BATCH_MAX)) {
             batch.new_turns.push(turn);
             replies.turns.push(reply);
         }
+
         batch.has_due_allowances = !self.sweeps.is_empty();
         replies.commits.append(&mut self.sweeps);
     }
@@ -152,9 +157,11 @@ impl Dispatcher {
         if has_failed {
             workers.replace_holder(new_id(&context.environment));
         }
+
         for command in self.state.inbox.take() {
             self.handle(workers, command, additions);
         }
+
         let now = self.state.now();
         workers.end_waits(has_failed, now);
         let silent_ms = workers.heartbeat_at.map(|at| now.ms_since(at).abs());
@@ -162,6 +169,7 @@ impl Dispatcher {
             // This node was paused, and others may have declared it dead.
             workers.confirm_all();
         }
+
         let [chance] = context.environment.random();
         let mut batch = Batch {
             now,
@@ -176,6 +184,7 @@ impl Dispatcher {
             limits: context.limits.clone(),
             ..Batch::default()
         };
+
         let mut replies = Replies::default();
         let now_ms = self.state.monotonic_ms();
         let mut deferred = self.deferred.lock();
@@ -187,6 +196,7 @@ impl Dispatcher {
                 (now_ms, context.limits.store_call_timeout_ms),
             );
         }
+
         drop(deferred);
         // Deferred events take no room, or one blocked tenant could fill every batch.
         let events_max = batch.events.len() + BATCH_MAX;
@@ -196,6 +206,7 @@ impl Dispatcher {
             workers.add_event(&mut batch, task, event);
             replies.events.push(reply);
         }
+
         additions.move_to(&mut batch, &mut replies);
         workers.add_free_workers(&mut batch);
         if (batch.has_work() || !workers.held.is_empty())
@@ -207,12 +218,14 @@ impl Dispatcher {
             });
             workers.heartbeat_at = Some(now);
         }
+
         let is_needed = batch.has_work() || batch.heartbeat.is_some();
         workers.has_unconfirmed_batch = is_needed;
         is_needed.then_some((batch, replies))
     }
 
-    /// Replies to a committed batch. Returns the jobs whose notifications are still to be published.
+    /// Replies to a committed batch. Returns the jobs whose notifications are still to be
+    /// published.
     ///
     /// The order matters: a stream learns of a claim before the worker does, a client
     /// learns of a task before its claim, and a worker gets its answers before its next task.
@@ -223,6 +236,7 @@ impl Dispatcher {
             .workers
             .lock()
             .record_claims(batch, &result, grace_until);
+
         self.hints.committed(&result);
         for (task, reply) in replies.tasks {
             reply.send(
@@ -232,13 +246,16 @@ impl Dispatcher {
                     .map_or(Ok(!result.repeated.contains(&task)), Err),
             );
         }
+
         replies
             .commits
             .into_iter()
             .for_each(|reply| reply.send(Ok(())));
+
         for (place, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
             reply.send(added_turn(&result, place, turn.job.id));
         }
+
         self.notifier.notify_conversations(&result);
         let (later, now): (Vec<_>, _) = result
             .jobs
@@ -246,15 +263,18 @@ impl Dispatcher {
             .cloned()
             .partition(|job| Notifier::can_wait(job));
         self.notifier.notify(&now);
+
         let answers = std::mem::take(&mut result.answers);
         for (((task, _), reply), answer) in batch.events.iter().zip(replies.events).zip(answers) {
             let job = result.jobs.get(task).cloned().ok_or(ErrorCode::NotFound);
             reply.send(answer.and_then(|attempt| Ok((job?, attempt))));
         }
+
         let mut workers = self.state.workers.lock();
         for (worker, event) in worker_events {
             workers.notify(worker, event);
         }
+
         workers.finish_batch(batch, &result, grace_until);
         later
     }
@@ -266,6 +286,7 @@ impl Dispatcher {
             replies.tasks.into_iter().map(|(_, reply)| reply).collect(),
             &refusal,
         );
+
         Reply::refuse_all(replies.commits, &refusal);
         Reply::refuse_all(replies.turns, &refusal);
         tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
@@ -301,8 +322,9 @@ impl Worker for Dispatcher {
                         batch = Arc::new(batch.without(&result.deferred));
                         actor.send_after(deferred::RETRY + Duration::from_millis(1), || Wake::Work);
                     }
-                    // A batch's notifications overlap the next transaction, but finish before the next batch's
-                    // notifications begin.
+
+                    // A batch's notifications overlap the next transaction, but finish before the
+                    // next batch's notifications begin.
                     notifying.join_next().await;
                     let jobs = self.committed(&batch, replies, result);
                     let notifier = self.notifier.clone();
@@ -314,6 +336,7 @@ impl Worker for Dispatcher {
                 }
             }
         }
+
         notifying.join_next().await;
     }
 }

@@ -1,5 +1,5 @@
-//! Groups at `/v1` whose members have slots. Every node knows them all, so messages are queued even while no member is
-//! connected.
+//! Groups at `/v1` whose members have slots. Every node knows them all, so messages are queued even
+//! while no member is connected.
 
 use std::sync::Arc;
 
@@ -70,6 +70,7 @@ impl Groups {
             .await?
             .into_iter()
             .for_each(|group| self.hints.note_group(group));
+
         *self.read_at.lock() = Some(now);
         self.hints.groups.write().retain(|_, groups| {
             groups.retain(|_, used_at| *used_at >= oldest);
@@ -101,6 +102,7 @@ impl Groups {
             Some((None, GROUPS_PER_CHANNEL_MAX..)) => return Err(Problem::TooManyGroups),
             _ => {}
         }
+
         let group = WorkGroup {
             lane,
             channel,
@@ -130,11 +132,13 @@ impl Groups {
         let Some(groups) = known.get(&channel_id(app, channel)) else {
             return Ok(Vec::new());
         };
+
         let owner = *app.as_bytes();
         if self.quota.wants_count(owner) {
             let quota = self.quota.clone();
             runtime::spawn(async move { quota.recount(owner).await });
         }
+
         // An abandoned group must not fill the quota that the app's other groups share.
         let is_tight = self.quota.is_half_full(owner);
         let now = self.state.now();
@@ -145,6 +149,7 @@ impl Groups {
         if !lanes.is_empty() && !self.quota.try_add(owner, lanes.len() as u64) {
             return Err(Problem::QueueFull);
         }
+
         let said = said();
         let id = || TaskId::new(now, self.state.context.environment.id_entropy());
         Ok(lanes

@@ -1,5 +1,5 @@
-//! Tells this node and the others about new or changed work. A lost hint is recovered from the store, a second later or
-//! when a link is reset.
+//! Tells this node and the others about new or changed work. A lost hint is recovered from the
+//! store, a second later or when a link is reset.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -90,9 +90,11 @@ impl Hints {
                 self.lanes_to_offer.add(lane);
             }
         }
+
         for (task, provider) in message.changed {
             self.streams.changed(task, provider);
         }
+
         if !message.erased.is_empty() {
             let _unheard = self
                 .state
@@ -100,6 +102,7 @@ impl Hints {
                 .erased
                 .send(message.erased.iter().map(|task| *task.as_bytes()).collect());
         }
+
         message
             .erased
             .into_iter()
@@ -107,6 +110,7 @@ impl Hints {
         if !message.agents.is_empty() {
             self.state.changed_agents.lock().extend(message.agents);
         }
+
         message
             .groups
             .into_iter()
@@ -135,7 +139,8 @@ impl Hints {
         self.handle(message);
     }
 
-    /// Announces what a batch has changed. This node's streams get the records, and so read nothing back.
+    /// Announces what a batch has changed. This node's streams get the records, and so read nothing
+    /// back.
     pub(super) fn committed(&self, result: &BatchResult) {
         self.state.note_due(result.allowance_due_at);
         let mut changed = Vec::new();
@@ -152,9 +157,11 @@ impl Hints {
                 changed.push((job.id, job.task().map(|task| task.provider)));
             }
         }
+
         if changed.is_empty() && result.queued.is_empty() {
             return;
         }
+
         let message = Message {
             queued: result.queued.clone().into_iter().collect(),
             changed,
@@ -167,7 +174,8 @@ impl Hints {
         });
     }
 
-    /// Announces a change to an agent's record or teams, which affects the work it may claim or keep.
+    /// Announces a change to an agent's record or teams, which affects the work it may claim or
+    /// keep.
     pub fn agent_changed(&self, agent: AgentId) {
         self.broadcast(Message {
             agents: vec![agent],

@@ -1,17 +1,19 @@
-//! Work queues on one node. No node owns a queue; the state machine decides under the store's row locks.
+//! Work queues on one node. No node owns a queue; the state machine decides under the store's row
+//! locks.
 //!
-//! One actor, the [`Dispatcher`], runs *batches*. A batch is one transaction: everything the node's workers reported
-//! since the last, claims for all free slots, and new tasks. Task, timeline and money change together. Nodes send each
-//! other [`Hints`] about new or changed work, and the [`Sweeper`] also polls every second. Deadlines use cluster time,
-//! not the database's.
+//! One actor, the [`Dispatcher`], runs *batches*. A batch is one transaction: everything the node's
+//! workers reported since the last, claims for all free slots, and new tasks. Task, timeline and
+//! money change together. Nodes send each other [`Hints`] about new or changed work, and the
+//! [`Sweeper`] also polls every second. Deadlines use cluster time, not the database's.
 //!
-//! A claim held by a socket refers to its node's row in `holders`, and its inactivity timer runs in memory, so renewing
-//! writes nothing. A node has the store confirm its claims after a reported change, a pause or a lost link. After a
-//! transaction with an unknown outcome it takes a new row, so anything it claimed unknowingly belongs to a dead holder
-//! and is recovered.
+//! A claim held by a socket refers to its node's row in `holders`, and its inactivity timer runs in
+//! memory, so renewing writes nothing. A node has the store confirm its claims after a reported
+//! change, a pause or a lost link. After a transaction with an unknown outcome it takes a new row,
+//! so anything it claimed unknowingly belongs to a dead holder and is recovered.
 //!
-//! A task that names its provider and has no queue terms gets no row in `work` until a pool claims it, which also
-//! covers tasks created by older nodes. It writes no extra row, but each such task sends a hint to all nodes.
+//! A task that names its provider and has no queue terms gets no row in `work` until a pool claims
+//! it, which also covers tasks created by older nodes. It writes no extra row, but each such task
+//! sends a hint to all nodes.
 
 mod caller;
 mod calls;

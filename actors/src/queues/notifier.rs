@@ -1,4 +1,5 @@
-//! Acts on a committed batch: updates this node's timers and counters, and passes each change to the [`BatchListener`].
+//! Acts on a committed batch: updates this node's timers and counters, and passes each change to
+//! the [`BatchListener`].
 
 use std::sync::Arc;
 
@@ -40,7 +41,8 @@ fn kind_of_addition(task: &Task) -> Option<&'static str> {
     }
 }
 
-/// Hears what a batch has committed. The task services implement it, so the queues need not depend on them.
+/// Hears what a batch has committed. The task services implement it, so the queues need not depend
+/// on them.
 pub(crate) trait BatchListener: Send + Sync {
     fn conversations_changed(&self, changes: &ConversationChanges);
     /// The batch has added a turn, a child, a cleanup or a scheduled task.
@@ -61,7 +63,8 @@ impl Notifier {
         self.listener.conversations_changed(&result.conversations);
     }
 
-    /// Whether a job was only claimed or ended. Other notifications must precede the batch's replies.
+    /// Whether a job was only claimed or ended. Other notifications must precede the batch's
+    /// replies.
     pub fn can_wait(job: &Job) -> bool {
         job.effects.iter().all(|effect| {
             matches!(
@@ -79,7 +82,9 @@ impl Notifier {
                 // The sweeper would find it too, a moment later.
                 state.send(Command::Apply(job.id, WorkEvent::Tick, Reply::NOBODY));
             }
-            // Only the batch knows whether a turn, a child or a schedule's task was added. Submitters announce the others.
+
+            // Only the batch knows whether a turn, a child or a schedule's task was added.
+            // Submitters announce the others.
             if let Some(task) = job.as_created.as_ref()
                 && let Some(kind) = kind_of_addition(task)
             {
@@ -87,6 +92,7 @@ impl Notifier {
                 state.count(kind);
                 self.listener.created(task);
             }
+
             for (task, paid) in job
                 .charges
                 .iter()
@@ -94,6 +100,7 @@ impl Notifier {
             {
                 self.listener.charged(task, paid);
             }
+
             for effect in &job.effects {
                 match effect {
                     Effect::Claimed(_) => state.count("claimed"),
@@ -117,6 +124,7 @@ impl Notifier {
                     Effect::DeadLetter => state.count("dead_letter"),
                     _ => {}
                 }
+
                 job.task()
                     .into_iter()
                     .for_each(|task| self.notify_effect(job, task, effect));
@@ -127,7 +135,8 @@ impl Notifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &Effect) {
         self.listener.changed(job, task, effect);
         match effect {
-            // A claim does not lock the parent. If this signal is lost, the parent only relays the child's output later.
+            // A claim does not lock the parent. If this signal is lost, the parent only relays the
+            // child's output later.
             Effect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
                 if let Some(parent) = task.parent() {
                     self.state.send(Command::Apply(
@@ -141,7 +150,8 @@ impl Notifier {
             Effect::Ended(..) if task.hiring.is_none() => {
                 _ = self.state.rated_agents.lock().insert(task.provider)
             }
-            // A named task may have joined its queue without being admitted, and a cleanup always has.
+            // A named task may have joined its queue without being admitted, and a cleanup always
+            // has.
             Effect::Settle if !job.work.policy.is_named && task.cleanup().is_none() => {
                 self.quota.remove(position::quota_key(task))
             }

@@ -1,5 +1,5 @@
-//! Tasks that no free slot has taken are offered to agents that are online and have no pool. One node does that for
-//! all.
+//! Tasks that no free slot has taken are offered to agents that are online and have no pool. One
+//! node does that for all.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -44,7 +44,8 @@ pub fn pool_topic(agent: AgentId) -> String {
     part(&agent_topic(agent), "pool")
 }
 
-/// The subtopic that marks an agent's sockets for a version of a capability; nothing is published on it.
+/// The subtopic that marks an agent's sockets for a version of a capability; nothing is published
+/// on it.
 #[must_use]
 pub fn version_topic(agent: AgentId, capability: &str, version: u32) -> String {
     part(
@@ -113,9 +114,11 @@ impl Offers {
                 walk_at_ms = now_ms + AGAIN_MS;
                 offered.retain(|_, (_, next_ms)| now_ms < *next_ms + REMEMBERED_MS);
             }
+
             if !self.online.is_first_of_nodes() {
                 continue;
             }
+
             if walks {
                 let found = self
                     .state
@@ -127,6 +130,7 @@ impl Offers {
                 after = found.get(LANES_AT_ONCE - 1).copied().unwrap_or_default();
                 lanes.extend(found);
             }
+
             for lane in lanes {
                 if offering
                     .note(self.offer_front(lane, &mut offered, now_ms).await)
@@ -135,6 +139,7 @@ impl Offers {
                     break;
                 }
             }
+
             // Spend about a twentieth of the time on offers, whatever the backlog.
             let took_ms = self.state.monotonic_ms() - now_ms;
             tokio::time::sleep(Duration::from_millis((20 * took_ms).min(5 * AGAIN_MS))).await;
@@ -157,6 +162,7 @@ impl Offers {
             else {
                 break;
             };
+
             let key = (task.id, record.attempt);
             if record.available_at > waited
                 || offered
@@ -165,6 +171,7 @@ impl Offers {
             {
                 continue;
             }
+
             if let std::collections::hash_map::Entry::Vacant(unknown) = by_client.entry(task.client)
             {
                 let client = muster_protocol::agents::audience::Viewer {
@@ -187,12 +194,14 @@ impl Offers {
                 });
                 unknown.insert(workers);
             }
+
             let Some(workers) = by_client
                 .get(&task.client)
                 .filter(|workers| !workers.is_empty())
             else {
                 continue;
             };
+
             let (before, next_ms) = offered.entry(key).or_default();
             *next_ms = now_ms + AGAIN_MS;
             let new = workers.iter().map(|found| found.id).filter(|id| {
@@ -201,10 +210,12 @@ impl Offers {
             let new: Vec<AgentId> = new.take(READ_MAX).collect();
             before.extend(self.offer(&task, new, now_ms).await?);
         }
+
         Ok(())
     }
 
-    /// Offers a task to the first eligible `agents`. Returns those that got the offer or are ineligible.
+    /// Offers a task to the first eligible `agents`. Returns those that got the offer or are
+    /// ineligible.
     async fn offer(
         &self,
         task: &Task,
@@ -217,6 +228,7 @@ impl Offers {
             .store
             .candidates(agents.clone(), self.state.now())
             .await?;
+
         let view = task.view();
         let offer = Json::of(&json!({
             "task_id": task.id, "capability": task.capability, "price": view.price, "priority": view.priority,
@@ -230,6 +242,7 @@ impl Offers {
             if !candidates.get(agent).is_some_and(may_claim) {
                 return true;
             }
+
             let is_offered = made < AGENTS_AT_ONCE && self.rates.take(*agent, now_ms).is_ok();
             if is_offered {
                 made += 1;
@@ -239,6 +252,7 @@ impl Offers {
                     offer.clone(),
                 );
             }
+
             is_offered
         });
         Ok(agents)

@@ -1,4 +1,5 @@
-//! Bounds each owner's open jobs. Counting them takes linear time, so a node adds to its last count.
+//! Bounds each owner's open jobs. Counting them takes linear time, so a node adds to its last
+//! count.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,7 +37,8 @@ impl Quota {
             .retain(|_, open| !open.is_expired(now_ms));
     }
 
-    /// Begins a count if the last one has expired or `is_needed` says so. If this returns true, the caller must recount.
+    /// Begins a count if the last one has expired or `is_needed` says so. If this returns true, the
+    /// caller must recount.
     fn begin_count_if(
         &self,
         owner: [u8; 16],
@@ -54,7 +56,8 @@ impl Quota {
         is_due
     }
 
-    /// Whether to recount an owner's open work: each time this node has used a quarter of the remaining quota.
+    /// Whether to recount an owner's open work: each time this node has used a quarter of the
+    /// remaining quota.
     pub(super) fn wants_count(&self, owner: [u8; 16]) -> bool {
         self.begin_count_if(owner, |open, now_ms| {
             if open.counted() < self.open_max {
@@ -82,7 +85,8 @@ impl Quota {
             .is_some_and(|open| open.total() > self.open_max / 2)
     }
 
-    /// How many tasks may be added by work that can wait. It leaves the last tenth of the limit to requests, which cannot.
+    /// How many tasks may be added by work that can wait. It leaves the last tenth of the limit to
+    /// requests, which cannot.
     pub(crate) async fn spare_room(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
         let room_of =
             |open: &Estimate| (self.open_max - self.open_max / 10).saturating_sub(open.total());
@@ -105,7 +109,8 @@ impl Quota {
         fits
     }
 
-    /// Lowers an owner's count for a task that has ended, so that a queue that keeps up is seldom counted again.
+    /// Lowers an owner's count for a task that has ended, so that a queue that keeps up is seldom
+    /// counted again.
     pub(super) fn remove(&self, owner: [u8; 16]) {
         if let Some(open) = self.owners.lock().get_mut(&owner) {
             open.remove(1);
@@ -117,6 +122,7 @@ impl Quota {
         if self.wants_count(owner) {
             self.recount(owner).await?;
         }
+
         let limit = Limit {
             setting: "queue.open_per_owner_max",
             value: self.open_max,

@@ -1,4 +1,5 @@
-//! A batch of its own, for schedules and events, and for a child or a turn that the store may refuse or take long over.
+//! A batch of its own, for schedules and events, and for a child or a turn that the store may
+//! refuse or take long over.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ pub(crate) struct SeparateBatches {
 }
 
 impl SeparateBatches {
-    /// Applies a batch without workers beside the dispatcher, which learns of it as of another node's.
+    /// Applies a batch without workers beside the dispatcher, which learns of it as of another
+    /// node's.
     pub fn apply(&self, batch: Batch) -> impl Future<Output = StoreResult<BatchResult>> {
         self.apply_with_origin(batch, None)
     }
@@ -35,6 +37,7 @@ impl SeparateBatches {
             .additions()
             .map(|job| (job.lane, self.state.workers.lock().planner.floor(job.lane)))
             .collect();
+
         let named: Vec<TaskId> = batch.affected_tasks(|_| true).collect();
         let store = &self.state.context.store;
         let batch = Arc::new(batch);

@@ -80,6 +80,7 @@ impl Stats {
                 filter.name.iter().for_each(|name| pool.add_name(name));
             }
         }
+
         pools
     }
 
@@ -88,7 +89,8 @@ impl Stats {
             .retain(|cached| cached.second + 1 >= now_ms / 1_000);
     }
 
-    /// Online agents that have the task's capability, are in its audience and are visible to `viewer`.
+    /// Online agents that have the task's capability, are in its audience and are visible to
+    /// `viewer`.
     pub(super) async fn online_workers(
         &self,
         task: &Task,
@@ -107,6 +109,7 @@ impl Stats {
                 pubsub.has_subscribers(&version_topic(agent.id, &task.capability, version))
             });
         }
+
         match task
             .queue
             .as_ref()
@@ -129,10 +132,12 @@ impl Stats {
                 found.retain(|agent| within.contains(&agent.id));
             }
         }
+
         Ok(found)
     }
 
-    /// Queue length and worker count for a new task; `None` if it names its provider or the store fails.
+    /// Queue length and worker count for a new task; `None` if it names its provider or the store
+    /// fails.
     pub async fn outlook(&self, task: &Task) -> Option<Outlook> {
         let record = task
             .queue
@@ -149,6 +154,7 @@ impl Stats {
             .iter()
             .filter(|agent| terms.admit(agent.id, agent.reputation))
             .count();
+
         Some(Outlook {
             waiting: figures.waiting,
             workers,
@@ -165,7 +171,8 @@ impl Stats {
             };
             cached.second = second;
             let figures = cached.figures.as_mut()?;
-            // Estimate one more waiting task, unless the queue was empty and so presumably keeps up.
+            // Estimate one more waiting task, unless the queue was empty and so presumably keeps
+            // up.
             figures.waiting += u64::from(figures.waiting > 1);
             (cached.reads > FRESH_PER_SECOND).then(|| figures.clone())
         })
@@ -182,6 +189,7 @@ impl Stats {
             Some(floor) => self.state.context.store.count_waiting(lane, floor).await?,
             None => 0,
         };
+
         let client = Viewer {
             agent: Some(task.client),
             owner: task.client_owner,
@@ -190,6 +198,7 @@ impl Stats {
             waiting,
             workers: Arc::new(self.online_workers(task, &client).await?),
         };
+
         self.cache.upsert((lane, task.client), |cached| {
             cached.figures = Some(figures.clone())
         });
@@ -213,6 +222,7 @@ impl Stats {
             .store
             .candidates(viewer.agent.into_iter().collect(), now)
             .await?;
+
         let lanes = own
             .values()
             .flat_map(|candidate| candidate.lanes(&WorkFilter::default()))
@@ -224,6 +234,7 @@ impl Stats {
             .store
             .lane_counts(owner.unwrap_or_default(), lanes, page)
             .await?;
+
         for count in items {
             let Some(record) = count
                 .sample
@@ -233,6 +244,7 @@ impl Stats {
             else {
                 continue;
             };
+
             views.push(QueueView {
                 capability: count.sample.capability.clone(),
                 audience: record.terms.audience.shown(),
@@ -244,6 +256,7 @@ impl Stats {
                 workers: self.online_workers(&count.sample, viewer).await?.len(),
             });
         }
+
         Ok(Page {
             items: views,
             total,

@@ -1,4 +1,5 @@
-//! Tells a batch which sticky workers are connected. Each subscribes to a topic, and all nodes know each other's topics.
+//! Tells a batch which sticky workers are connected. Each subscribes to a topic, and all nodes know
+//! each other's topics.
 
 use std::fmt;
 use std::sync::Arc;

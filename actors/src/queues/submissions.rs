@@ -1,7 +1,8 @@
 //! Stores new queued tasks.
 //!
-//! Most join the dispatcher's next batch, where a free worker claims them before they are written. One that the store may
-//! refuse, or that is slow to write, gets a transaction of its own, so that it neither fails nor delays a batch.
+//! Most join the dispatcher's next batch, where a free worker claims them before they are written.
+//! One that the store may refuse, or that is slow to write, gets a transaction of its own, so that
+//! it neither fails nor delays a batch.
 
 use std::sync::Arc;
 
@@ -37,7 +38,8 @@ pub(super) const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 pub(crate) struct Submission {
     pub task: Arc<Task>,
     pub inheritance: Option<Arc<Inheritance>>,
-    /// The steering messages of the tasks that a turn continues. Those that its handler does not take become a new turn.
+    /// The steering messages of the tasks that a turn continues. Those that its handler does not
+    /// take become a new turn.
     pub steering: Vec<MessageId>,
 }
 
@@ -48,7 +50,9 @@ impl Submission {
             ..Job::new_task(self.task.clone())
         };
         job.work.steering.clone_from(&self.steering);
-        // Their sender's claims are no longer known, and the turn's own may be those of another token.
+
+        // Their sender's claims are no longer known, and the turn's own may be those of another
+        // token.
         let limits = self
             .task
             .queue
@@ -81,6 +85,7 @@ impl Submissions {
     pub fn new(batches: &Arc<SeparateBatches>, streams: &Streams) -> Self {
         let state = batches.state.clone();
         let hints = batches.hints.clone();
+
         // All owners together are bounded by the requests in flight.
         let shares = Shares::fixed(WAITING_PER_OWNER, usize::MAX);
         Self {
@@ -98,7 +103,8 @@ impl Submissions {
         job
     }
 
-    /// Stores a task. `notify` runs once it is stored, and before its batch announces a claim on it.
+    /// Stores a task. `notify` runs once it is stored, and before its batch announces a claim on
+    /// it.
     ///
     /// # Errors
     /// `AlreadyExists` if another task has its key.
@@ -127,6 +133,7 @@ impl Submissions {
         } else {
             self.store_alone(job, notify).await
         };
+
         match &stored {
             Ok(()) => self.state.count("queued"),
             Err(_) => self.streams.changed(task.id, None),
@@ -134,7 +141,8 @@ impl Submissions {
         stored
     }
 
-    /// Adds children to their parent, and says of each whether it was accepted. A known key is refused.
+    /// Adds children to their parent, and says of each whether it was accepted. A known key is
+    /// refused.
     pub async fn submit_children(
         &self,
         parent: TaskId,
@@ -148,6 +156,7 @@ impl Submissions {
                 .queue
                 .as_ref()
                 .map_or(0, |record| record.available_at.ms_since(task.created_at));
+
             let event = Event::AddChild {
                 child: task.id,
                 by: task.client,
@@ -166,6 +175,7 @@ impl Submissions {
                 pending.push(Err(self.add_child_alone(parent, event, job, None).await));
             }
         }
+
         let mut answers = Vec::new();
         for (child, answer) in children.iter().zip(pending) {
             let answer = match answer {
@@ -174,10 +184,12 @@ impl Submissions {
             };
             answers.push(answer.inspect_err(|_| self.streams.changed(child.task.id, None)));
         }
+
         answers
     }
 
-    /// Adds the retry of a child to that child's parent, which may have ended. A known key is refused.
+    /// Adds the retry of a child to that child's parent, which may have ended. A known key is
+    /// refused.
     pub async fn submit_retried_child(
         &self,
         parent: TaskId,
@@ -203,6 +215,7 @@ impl Submissions {
             by: child.client,
             delay_ms: 0,
         };
+
         let job = self.job_of(&Submission {
             task: child,
             inheritance: None,
@@ -262,13 +275,15 @@ impl Submissions {
                 .map_err(Refusal::from)
                 .and_then(|result| added_turn(&result, 0, task.id))
         };
+
         if !matches!(added, Ok((Placed::Added { .. }, _))) {
             self.streams.changed(task.id, None);
         }
         added
     }
 
-    /// Stores a task whose batch has failed, perhaps for another task's sake, and perhaps only after its commit.
+    /// Stores a task whose batch has failed, perhaps for another task's sake, and perhaps only
+    /// after its commit.
     async fn store_again(&self, task: &Arc<Task>, notify: impl Fn() + Clone) -> StoreResult<()> {
         self.streams.changed(task.id, None);
         match self

@@ -1,5 +1,5 @@
-//! Periodic queue jobs on each node: handle due work, recover the claims of dead nodes, and poll in case a hint was
-//! lost.
+//! Periodic queue jobs on each node: handle due work, recover the claims of dead nodes, and poll in
+//! case a hint was lost.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -65,6 +65,7 @@ impl Sweeper {
                 if self.has_workers() {
                     needed_at_ms = Some(now_ms);
                 }
+
                 let is_polling = self.is_among_first()
                     || needed_at_ms.is_some_and(|at_ms| now_ms < at_ms + KEEP_POLLING_MS);
                 let pause = if is_polling {
@@ -72,6 +73,7 @@ impl Sweeper {
                 } else {
                     None
                 };
+
                 // Awaited last: by then it has usually passed, and wakes nobody.
                 let gathered = tokio::time::sleep(GATHER);
                 if tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())
@@ -80,6 +82,7 @@ impl Sweeper {
                 {
                     needed_at_ms = Some(self.state.monotonic_ms());
                 }
+
                 gathered.await;
             }
         };
@@ -103,7 +106,8 @@ impl Sweeper {
         self.handle_changed_agents().await.and(orphans)
     }
 
-    /// Reads the groups that other nodes have used, drops cached counts that are stale, and looks for older nodes.
+    /// Reads the groups that other nodes have used, drops cached counts that are stale, and looks
+    /// for older nodes.
     pub async fn refresh_caches(&self) -> StoreResult<()> {
         let queues = &self.queues;
         queues.stats.forget_old(self.state.monotonic_ms());
@@ -113,6 +117,7 @@ impl Sweeper {
             .upgrades
             .allows(Feature::CreatedStreams)
             .await?;
+
         self.state
             .context
             .upgrades
@@ -147,6 +152,7 @@ impl Sweeper {
                 .work_due(horizon, locked.len() + BATCH_MAX)
                 .await;
             self.state.note_store(found.is_ok());
+
             let DueWork {
                 mut jobs,
                 allowance_at,
@@ -158,9 +164,11 @@ impl Sweeper {
                 .calls
                 .apply_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect())
                 .await;
+
             if due.len() < BATCH_MAX {
                 return Ok((later.first().map_or(horizon, |(_, at)| *at), allowance_at));
             }
+
             let locked_before = locked.len();
             for ((task, _), answer) in due.iter().zip(answers) {
                 locked.extend(
@@ -169,6 +177,7 @@ impl Sweeper {
                         .then_some(*task),
                 );
             }
+
             if locked.len() == locked_before || locked.len() >= LOCKED_PAGES_MAX * BATCH_MAX {
                 return Ok((now, allowance_at));
             }
@@ -186,6 +195,7 @@ impl Sweeper {
                 return Ok(SECOND);
             }
         }
+
         let next = allowance_at.map_or(next, |at| at.min(next));
         Ok(Duration::from_millis(
             next.ms_since(self.state.now())
@@ -201,8 +211,10 @@ impl Sweeper {
         } else {
             "".into()
         };
+
         let me = self.state.workers.lock().holder;
         let silent_since = self.state.now().plus_ms(-DEAD_MS);
+
         // After an outage of the store, every node's heartbeat is old.
         let before = if self.state.serving().since <= silent_since {
             silent_since
@@ -215,6 +227,7 @@ impl Sweeper {
             .store
             .orphans(me, before, name, 20 * BATCH_MAX)
             .await?;
+
         let until = self.state.grace_until();
         let lost = |Orphan { task, holder, load }| {
             (
@@ -226,6 +239,7 @@ impl Sweeper {
                 },
             )
         };
+
         self.queues
             .calls
             .apply_all(orphans.into_iter().map(lost).collect())
@@ -249,6 +263,7 @@ impl Sweeper {
                 self.state
                     .send(Command::Polled(failures.note(found).unwrap_or_default()));
             }
+
             let took = Duration::from_millis(self.state.monotonic_ms() - began_ms);
             tokio::time::sleep((20 * took).clamp(SECOND, 10 * SECOND)).await;
         }
@@ -260,6 +275,7 @@ impl Sweeper {
             let checked = self.check_agents(changed.iter().copied().collect()).await;
             checked.inspect_err(|_| self.state.changed_agents.lock().extend(changed))?;
         }
+
         let rated = std::mem::take(&mut *self.state.rated_agents.lock());
         let rated: Vec<AgentId> = rated
             .into_iter()
@@ -277,6 +293,7 @@ impl Sweeper {
                 self.notices.reputation_changed(&Arc::new(candidate.agent));
             }
         }
+
         Ok(())
     }
 
@@ -292,6 +309,7 @@ impl Sweeper {
             .store
             .candidates(agents, self.state.now())
             .await?;
+
         let unfit = claims.into_iter().filter(|(_, agent, capability)| {
             candidates
                 .get(agent)

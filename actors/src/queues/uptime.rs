@@ -1,9 +1,10 @@
-//! Tracks since when this node has been able to hear workers. A start, a drain, a pause and an outage of the store all
-//! look the same from here: a time in which the node got no answer from the store.
+//! Tracks since when this node has been able to hear workers. A start, a drain, a pause and an
+//! outage of the store all look the same from here: a time in which the node got no answer from the
+//! store.
 //!
-//! A node judges by its own time alone. One that has served all along expires claims as usual, and one that has just
-//! come back starts their timeouts anew. In a cluster that can give a dead worker one more lease, but it needs no
-//! agreement between nodes and no writes while idle.
+//! A node judges by its own time alone. One that has served all along expires claims as usual, and
+//! one that has just come back starts their timeouts anew. In a cluster that can give a dead worker
+//! one more lease, but it needs no agreement between nodes and no writes while idle.
 
 use muster_protocol::base::time::Timestamp;
 
@@ -65,6 +66,7 @@ mod tests {
             at(9_000),
             "a drill is no break"
         );
+
         uptime.store_failed();
         uptime.store_answered(at(11_000), 11_000);
         assert_eq!(uptime.since(at(12_000), 12_000), at(11_000));

@@ -72,7 +72,8 @@ pub(super) struct HeldClaim {
     pub is_ending: bool,
     pub input_bytes: usize,
     suspect_limit: Option<u32>,
-    /// The most that its worker has held meanwhile. Claims that are lost together do not all end in one batch.
+    /// The most that its worker has held meanwhile. Claims that are lost together do not all end in
+    /// one batch.
     peak: Load,
 }
 
@@ -120,6 +121,7 @@ impl WorkerTable {
         let Some(registration) = self.workers.get_mut(&worker) else {
             return;
         };
+
         self.planner.register(
             worker,
             demand
@@ -148,6 +150,7 @@ impl WorkerTable {
                     .capabilities(&registration.demand.filter)
                     .cloned()
                     .collect();
+
                 (lanes != registration.demand.lanes).then(|| {
                     (
                         *worker,
@@ -159,6 +162,7 @@ impl WorkerTable {
                     )
                 })
             });
+
         for (worker, demand) in changed.collect::<Vec<_>>() {
             self.ready(worker, demand);
         }
@@ -171,7 +175,8 @@ impl WorkerTable {
             .collect()
     }
 
-    /// The capabilities and free slots of each worker that these agents have, unless it takes no work.
+    /// The capabilities and free slots of each worker that these agents have, unless it takes no
+    /// work.
     pub fn capacities(&self, is_wanted: impl Fn(AgentId) -> bool) -> Vec<Capacity> {
         let wanted = self.workers.iter().filter(|(_, registration)| {
             registration.demand.slots > 0 && is_wanted(registration.agent)
@@ -345,8 +350,8 @@ impl WorkerTable {
         silent.into_iter().for_each(|task| self.confirm(task));
     }
 
-    /// Switches to a new holder id after a transaction with an unknown outcome. Claims that this node does not confirm
-    /// stay with the dead holder and are recovered.
+    /// Switches to a new holder id after a transaction with an unknown outcome. Claims that this
+    /// node does not confirm stay with the dead holder and are recovered.
     pub fn replace_holder(&mut self, holder: u64) {
         self.holder = holder;
         self.heartbeat_at = None;
@@ -362,7 +367,8 @@ impl WorkerTable {
         self.confirm_all();
     }
 
-    /// Adds an event to a batch. The slot of a claim that it ends is filled in the same transaction.
+    /// Adds an event to a batch. The slot of a claim that it ends is filled in the same
+    /// transaction.
     pub fn add_event(&mut self, batch: &mut Batch, task: TaskId, mut event: Event) {
         if let Event::Claim(
             Worker {
@@ -381,6 +387,7 @@ impl WorkerTable {
         {
             socket.holder = self.holder;
         }
+
         if let (Event::Call(worker, attempt, act), Some(held)) =
             (&mut event, self.held.get_mut(&task))
             && act.ends_claim()
@@ -394,6 +401,7 @@ impl WorkerTable {
             let worker = held.worker;
             self.count_free(worker);
         }
+
         batch.events.push((task, event));
     }
 
@@ -404,12 +412,14 @@ impl WorkerTable {
         for job in batch.additions().filter(|job| job.needs_position()) {
             *new_tasks.entry(job.lane).or_default() += 1;
         }
+
         for (lane, count) in new_tasks {
             batch
                 .idle
                 .insert(lane, self.planner.idle_workers(lane, count));
             batch.floors.insert(lane, self.planner.floor(lane));
         }
+
         for id in batch
             .scans
             .iter()
@@ -419,6 +429,7 @@ impl WorkerTable {
             let Some(registration) = self.workers.get(id) else {
                 continue;
             };
+
             let agent = registration.agent;
             let socket = registration.is_socket.then_some(Socket {
                 holder: self.holder,
@@ -431,11 +442,13 @@ impl WorkerTable {
                 free: self.planner.free(*id),
                 load: self.load(registration),
             };
+
             batch.workers.insert(*id, worker);
             batch
                 .claims
                 .insert(agent, self.held_by_agent.get(&agent).copied().unwrap_or(0));
         }
+
         for free in batch
             .workers
             .values()
@@ -445,7 +458,8 @@ impl WorkerTable {
         }
     }
 
-    /// Records the claims that a batch has begun or ended. Returns what the workers are to be notified of.
+    /// Records the claims that a batch has begun or ended. Returns what the workers are to be
+    /// notified of.
     pub fn record_claims(
         &mut self,
         batch: &Batch,
@@ -459,7 +473,9 @@ impl WorkerTable {
                 None => _ = self.forget(*task),
             }
         }
-        // A descendant's questions stop the inactivity timer of a task that no event names, and answers start it again.
+
+        // A descendant's questions stop the inactivity timer of a task that no event names, and
+        // answers start it again.
         for job in result
             .jobs
             .values()
@@ -469,6 +485,7 @@ impl WorkerTable {
                 events.extend(self.reconcile(job, grace_until));
             }
         }
+
         for (worker, task) in &result.assigned {
             let Some(job) = result.jobs.get(task) else {
                 continue;
@@ -476,6 +493,7 @@ impl WorkerTable {
             events.extend(self.reconcile(job, grace_until));
             events.push((*worker, WorkerEvent::Assigned(job.clone())));
         }
+
         events
     }
 
@@ -490,6 +508,7 @@ impl WorkerTable {
                 self.unregister(*id, grace_until);
             }
         }
+
         for (scan, found) in batch.scans.iter().zip(&result.scanned) {
             if let Some(found) = found {
                 self.planner.scanned(scan, *found);
@@ -498,7 +517,8 @@ impl WorkerTable {
         self.has_unconfirmed_batch = false;
     }
 
-    /// Updates the table from a job's stored state. Returns the revocation to send to a worker, if any.
+    /// Updates the table from a job's stored state. Returns the revocation to send to a worker, if
+    /// any.
     fn reconcile(&mut self, job: &Job, grace_until: Timestamp) -> Option<(u64, WorkerEvent)> {
         let claim = job.work.held();
         let attempt = job.work.attempt;
@@ -508,21 +528,25 @@ impl WorkerTable {
         if !job.effects.is_empty() {
             self.renewals.remove(&job.id);
         }
+
         if let (Some(held), Some(claim)) = (self.held.get_mut(&job.id), claim)
             && (Some(held.worker), held.attempt) == (socket, attempt)
         {
             held.heard_at = held.heard_at.max(claim.heard_at);
             held.quiet_ms = quiet_ms;
+
             // The call that was to end the claim has been refused.
             if std::mem::take(&mut held.is_ending) {
                 let worker = held.worker;
                 self.count_free(worker);
             }
+
             if !is_here {
                 self.confirm(job.id);
             }
             return None;
         }
+
         let before = self.forget(job.id);
         if let (Some(claim), Some(worker), true) = (claim, socket, is_here) {
             let Claim {
@@ -541,6 +565,7 @@ impl WorkerTable {
                     suspect_limit: job.work.suspect_limit(),
                     peak: Load::default(),
                 };
+
                 self.held.insert(job.id, held);
                 self.note_peak(worker);
                 *self.held_by_agent.entry(agent).or_default() += 1;
@@ -558,6 +583,7 @@ impl WorkerTable {
                 );
             }
         }
+
         let before = before.filter(|before| !before.is_ending)?;
         Some((
             before.worker,
@@ -565,7 +591,8 @@ impl WorkerTable {
         ))
     }
 
-    /// Sends a worker an event. If its channel is full or closed, zeroes its slots and releases the new claim.
+    /// Sends a worker an event. If its channel is full or closed, zeroes its slots and releases the
+    /// new claim.
     pub fn notify(&mut self, worker: u64, event: WorkerEvent) {
         let Some(registration) = self.workers.get_mut(&worker) else {
             return;
@@ -573,6 +600,7 @@ impl WorkerTable {
         let Err(refused) = registration.sender.try_send(event) else {
             return;
         };
+
         registration.demand.slots = 0;
         if let WorkerEvent::Assigned(job) = refused.into_inner() {
             self.push_event(job.id, Event::Undelivered(job.work.attempt));

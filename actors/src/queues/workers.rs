@@ -86,6 +86,7 @@ impl WorkerHandle {
                 .allows(Feature::Cleanups)
                 .await?;
         }
+
         let mut found = self
             .state
             .context
@@ -99,6 +100,7 @@ impl WorkerHandle {
             .chain(candidate.triggers(&filter))
             .cloned()
             .collect();
+
         let own_lane = candidate
             .takes_named(&filter)
             .then_some(*self.agent.as_bytes());
@@ -124,8 +126,8 @@ impl WorkerHandle {
         ));
     }
 
-    /// Takes over the listed claims and releases the worker's others. Returns the listed claims that are lost. Leaves
-    /// the worker with zero slots.
+    /// Takes over the listed claims and releases the worker's others. Returns the listed claims
+    /// that are lost. Leaves the worker with zero slots.
     pub async fn hold(&self, holding: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
         self.set_slots(0, WorkSource(Demand::default()));
         let hold = |named: &ClaimRef| {
@@ -139,6 +141,7 @@ impl WorkerHandle {
         let unnamed = had
             .into_iter()
             .filter(|(task, _)| holding.iter().all(|named| named.task_id != *task));
+
         // Released as the agent rather than as this socket, so that the socket is notified.
         let agent = Caller::from(self.agent).into();
         let release = Act::Release {
@@ -149,6 +152,7 @@ impl WorkerHandle {
             unnamed
                 .map(|(task, attempt)| (task, Event::Call(agent, Some(attempt), release.clone()))),
         );
+
         let mut lost = Vec::new();
         for (named, answer) in holding.iter().zip(self.calls.apply_all(events).await) {
             match answer {
@@ -157,6 +161,7 @@ impl WorkerHandle {
                 Err(_) => lost.push(named.task_id),
             }
         }
+
         Ok(lost)
     }
 
@@ -178,6 +183,7 @@ impl WorkerHandle {
                 reasons.insert(job.id, reason);
             }
         }
+
         reasons
     }
 }
@@ -216,6 +222,7 @@ impl Workers {
             id,
             Registration::new(agent, is_socket, sender),
         ));
+
         (
             WorkerHandle {
                 state: self.state.clone(),
@@ -246,17 +253,20 @@ impl Workers {
                 setting: "queue.waiting_claims_per_credential_max",
                 value: most,
             };
+
             return Err(Refusal {
                 message,
                 ..Refusal::rate_limited(1_000)
             }
             .at(&limit));
         }
+
         *count += 1;
         Ok(Waiting(self, credential))
     }
 
-    /// Claims available tasks under a lease, or long-polls for the first. Stops waiting when `over` resolves.
+    /// Claims available tasks under a lease, or long-polls for the first. Stops waiting when `over`
+    /// resolves.
     ///
     /// # Errors
     /// A field is invalid, too many requests are waiting, or the store fails.
@@ -280,6 +290,7 @@ impl Workers {
                 ..demand
             }),
         );
+
         let first = tokio::select! {
             first = events.recv() => first,
             () = over => {
@@ -291,6 +302,7 @@ impl Workers {
                 None
             }
         };
+
         let mut received = Vec::from_iter(first);
         while events.recv_many(&mut received, slots).await > 0 {}
         Ok(received

@@ -69,7 +69,8 @@ impl Apps {
     }
 
     /// # Errors
-    /// `Conflict` if the app has changed since it was read; `AlreadyExists` if an agent is bound to another app.
+    /// `Conflict` if the app has changed since it was read; `AlreadyExists` if an agent is bound to
+    /// another app.
     pub async fn save(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
         let id = app.id;
         self.context.store.save_app(app, agents).await?;
@@ -113,7 +114,8 @@ impl Apps {
         }
     }
 
-    /// Closes connections that use an agent's peer id without being that agent, or whose agent was unbound.
+    /// Closes connections that use an agent's peer id without being that agent, or whose agent was
+    /// unbound.
     async fn close_false_agents(&self, app: &App) {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,
@@ -121,10 +123,12 @@ impl Apps {
                 return tracing::warn!(%error, "cannot load an app's list of agents from the store");
             }
         };
+
         let is_false = |peer: &Arc<Peer>| match peer.agent() {
             Some(agent) => !agents.contains(&agent),
             None => app.is_bound && agent_of(&peer.grant.peer).is_some(),
         };
+
         for peer in self
             .directory
             .all()

@@ -1,8 +1,9 @@
 //! Connects the peers of agent-bound apps to the rest of the node.
 //!
-//! Such a peer uses Phoenix connections within the node. The usual rules, rates and bounds therefore apply, and there
-//! is no second path to streams or presence; the price is the memory of two connections per peer.
-//! [`muster_protocol::realtime::bridge`] maps names and events between the two sides.
+//! Such a peer uses Phoenix connections within the node. The usual rules, rates and bounds
+//! therefore apply, and there is no second path to streams or presence; the price is the memory of
+//! two connections per peer. [`muster_protocol::realtime::bridge`] maps names and events between
+//! the two sides.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -32,7 +33,8 @@ use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 use crate::ports::store::SubscriptionKey;
 use crate::runtime::span;
 
-/// Backlog limit for a peer. Beyond it, frames queue in the in-process socket, whose slow-consumer rules apply.
+/// Backlog limit for a peer. Beyond it, frames queue in the in-process socket, whose slow-consumer
+/// rules apply.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
 
 /// A peer's in-process sockets.
@@ -80,6 +82,7 @@ impl Channel {
         let Some(position) = &mut self.position else {
             return;
         };
+
         let seq = if self.held.is_some() {
             &mut self.held_seq
         } else {
@@ -114,11 +117,13 @@ impl Listener for Peer {
             <= WAITING_BYTES_MAX
     }
 
-    /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not send to the socket.
+    /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not
+    /// send to the socket.
     fn hear(&self, heard: &ServerMessage<'_>) {
         let Some(state) = self.bridge_state() else {
             return;
         };
+
         let mut state = state.lock();
         if heard.event == phoenix::REPLY {
             let pending = heard
@@ -130,12 +135,14 @@ impl Listener for Peer {
             }
             return;
         }
+
         // Ignore frames left over from an earlier join.
         let is_current =
             |channel: &&mut Channel| heard.join.is_none_or(|join| join == channel.join);
         let Some(channel) = state.channels.get_mut(&*heard.topic).filter(is_current) else {
             return;
         };
+
         let own = &self.grant.peer;
         let frames = match &*heard.event {
             phoenix::CLOSE => {
@@ -177,6 +184,7 @@ impl Listener for Peer {
                 vec![bridge::told(name, event, heard.payload)]
             }
         };
+
         let frames = frames.iter().map(|frame| encoder::text(frame));
         match &mut channel.held {
             Some(held) => held.extend(frames),
@@ -188,8 +196,8 @@ impl Listener for Peer {
         self.life.when_read(&self.sink, call);
     }
 
-    /// The credential ended or the peer was too slow. Clients reconnect after this close code and authenticate again. A
-    /// draining node closes the peer itself.
+    /// The credential ended or the peer was too slow. Clients reconnect after this close code and
+    /// authenticate again. A draining node closes the peer itself.
     fn ended(&self) {
         if self.is_there() && !self.realtime.core.is_draining() {
             self.close(
@@ -256,6 +264,7 @@ impl Peer {
         if let Some(socket) = socket.get() {
             return Ok(socket);
         }
+
         let made = InnerSocket::open(
             &self.realtime.core,
             mount,
@@ -286,8 +295,8 @@ impl Peer {
         }
     }
 
-    /// Joins a topic for the `channel` that the peer subscribes to, and replies asynchronously. Without a channel, the
-    /// join is the bridge's own.
+    /// Joins a topic for the `channel` that the peer subscribes to, and replies asynchronously.
+    /// Without a channel, the join is the bridge's own.
     pub(super) fn join_topic(
         &self,
         mount: Mount,
@@ -305,6 +314,7 @@ impl Peer {
             request,
             resumes: after.is_some(),
         });
+
         let reference = {
             let mut state = state.lock();
             let reference = state.next(pending);
@@ -322,9 +332,11 @@ impl Peer {
             state.channels.insert(topic.clone(), channel);
             reference
         };
+
         let payload = after.map_or_else(Json::empty_object, |seq| {
             Json::of(&json!({ "after_seq": seq }))
         });
+
         // Outside the lock: the reply may arrive synchronously.
         self.send_inner(
             mount,
@@ -353,6 +365,7 @@ impl Peer {
         let Some(channel) = state.lock().channels.remove(topic) else {
             return;
         };
+
         let reference = state.lock().next(None);
         let text = bridge::message(
             channel.join,
@@ -361,6 +374,7 @@ impl Peer {
             phoenix::LEAVE,
             &Json::empty_object(),
         );
+
         // The channel is already removed, so the result does not matter.
         let _left = self.send_inner(channel.mount, &text);
     }
@@ -417,6 +431,7 @@ impl Peer {
                 .get(topic)
                 .map(|channel| channel.join)
                 .ok_or(Problem::BackendError)?;
+
             let reservation = (event != event::ACKNOWLEDGE).then(|| self.meter.reserve());
             (
                 join,
@@ -426,6 +441,7 @@ impl Peer {
                 })),
             )
         };
+
         self.send_inner(
             mount,
             &bridge::message(join, reference, topic, event, payload),
@@ -443,6 +459,7 @@ impl Peer {
                 .map(|seq| ChannelPosition { seq, recovered });
             self.acknowledge_standing(request.as_deref(), standing);
         };
+
         let (topic, request, resumes) = match pending {
             Pending::Other {
                 request,
@@ -459,6 +476,7 @@ impl Peer {
                 resumes,
             } => (topic, request, resumes),
         };
+
         let was_cut = reply
             .response
             .get("truncated")
@@ -471,6 +489,7 @@ impl Peer {
         let Some(peer) = self.myself.upgrade() else {
             return;
         };
+
         span::spawn(async move {
             // As on any channel, the member list follows once the reply has been read.
             peer.until_read().await;
@@ -482,11 +501,13 @@ impl Peer {
         let Some(state) = self.bridge_state() else {
             return;
         };
+
         // Under the lock, so that nothing overtakes the buffered frames.
         let mut state = state.lock();
         let Some(channel) = state.channels.get_mut(topic) else {
             return;
         };
+
         if channel.mount != Mount::Main {
             let nobody = Room::default().snapshot(&channel.name, "").concat();
             self.broadcast(&encoder::text(&nobody));
@@ -494,6 +515,7 @@ impl Peer {
         if let Some(position) = &mut channel.position {
             position.seq = position.seq.max(channel.held_seq);
         }
+
         channel
             .held
             .take()

@@ -34,8 +34,8 @@ pub(super) fn peer_of_topic(topic: &str) -> Option<(AppId, &str)> {
     Some((app.parse().ok()?, peer))
 }
 
-/// Connections by the hash of their app and peer, and their id. The names themselves, as a key, would weigh a tenth of
-/// an idle connection.
+/// Connections by the hash of their app and peer, and their id. The names themselves, as a key,
+/// would weigh a tenth of an idle connection.
 pub struct Directory {
     context: Arc<Context>,
     nodes: Arc<Nodes>,
@@ -122,10 +122,12 @@ impl Directory {
         let Some(message) = Message::read(encoded) else {
             return false;
         };
+
         if !here.is_empty() {
             let frame = direct_frame(&message, encoded.as_bytes().len());
             here.iter().for_each(|peer| peer.write_direct(&frame));
         }
+
         self.context
             .pubsub
             .publish_elsewhere(&peer_topic(app, to), DIRECT, encoded)

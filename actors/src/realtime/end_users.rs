@@ -1,4 +1,5 @@
-//! Looks up what an end user's token depends on: its app, that app's agent, and the key that issued it.
+//! Looks up what an end user's token depends on: its app, that app's agent, and the key that issued
+//! it.
 
 use std::sync::Arc;
 
@@ -73,6 +74,7 @@ impl EndUsers {
         {
             return Ok(value);
         }
+
         let value = match read.await {
             Err(StoreError::NotFound) => None,
             found => Some(found?),
@@ -94,6 +96,7 @@ impl EndUsers {
             {
                 return Err(StoreError::NotFound);
             }
+
             Ok(EndUserApp {
                 owner: app.owner,
                 settings,
@@ -113,6 +116,7 @@ impl EndUsers {
         let Some(app) = self.app(identity.app).await? else {
             return Ok(None);
         };
+
         let is_live = match &identity.issuer {
             Issuer::AppKey(id) => self.keys.find(*id).await?.is_some(),
             Issuer::AgentKey(id) => {

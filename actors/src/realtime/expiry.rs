@@ -54,6 +54,7 @@ impl Expiries {
         let Some(at_ms) = first else {
             return sooner.await;
         };
+
         let sleep_ms = (at_ms - environment.now().unix_ms()).clamp(0, SLEEP_MAX_MS);
         let _due =
             tokio::time::timeout(Duration::from_millis(sleep_ms.unsigned_abs()), sooner).await;

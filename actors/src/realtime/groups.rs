@@ -1,7 +1,8 @@
-//! Groups: subscribers that share a channel's messages. Each message goes to one member of each group, at most once.
+//! Groups: subscribers that share a channel's messages. Each message goes to one member of each
+//! group, at most once.
 //!
-//! Members are tracked in presence on a topic of their channel, so every node knows them all. The publisher picks one
-//! round-robin; if that member has left, its node picks another.
+//! Members are tracked in presence on a topic of their channel, so every node knows them all. The
+//! publisher picks one round-robin; if that member has left, its node picks another.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -121,6 +122,7 @@ impl Groups {
         for member in self.recipients(topic, message) {
             groups.entry(member.group.clone()).or_default().push(member);
         }
+
         for (group, members) in groups {
             let routed = Routed {
                 topic: topic.clone(),
@@ -142,6 +144,7 @@ impl Groups {
                 *next
             },
         );
+
         for at in 0..members.len() {
             let member = &members[next.wrapping_add(at) % members.len()];
             routed.to = member.id;
@@ -158,6 +161,7 @@ impl Groups {
                 return;
             }
         }
+
         self.context.metrics.publications_dropped.inc();
     }
 
@@ -176,6 +180,7 @@ impl Groups {
             self.context.metrics.publications_dropped.inc();
             return;
         }
+
         let mut others: Vec<_> = self.recipients(&routed.topic, &routed.message).collect();
         others.retain(|member| member.group == routed.group && member.id != routed.to);
         self.route(
@@ -201,6 +206,7 @@ mod tests {
             group: "R & D/é".into(),
         };
         assert_eq!(GroupMember::read(&member.key()), Some(member));
+
         for nothing in [
             "",
             "a",

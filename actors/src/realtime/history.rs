@@ -1,5 +1,5 @@
-//! Stores the messages of channels with history. Pending messages of all channels share one transaction, and each is
-//! published and acknowledged once it is durable.
+//! Stores the messages of channels with history. Pending messages of all channels share one
+//! transaction, and each is published and acknowledged once it is durable.
 
 use std::sync::Arc;
 
@@ -87,6 +87,7 @@ impl HistoryWriter {
             app: Some(publication.app),
             ..Weight::row(bytes)
         };
+
         let item = Item {
             publication,
             channel,
@@ -135,6 +136,7 @@ impl Committer {
             answer,
             ..
         } = item;
+
         if let Some(Stored::New(kept)) = stored {
             let message = |channel: Option<&str>| with_kept(&publication.said, &kept, channel);
             self.fanout
@@ -147,6 +149,7 @@ impl Committer {
                     .queued(copy.lane, position::first(copy.now))
             });
         }
+
         answer.send(stored.ok_or(Problem::HistoryFull));
     }
 }
@@ -176,7 +179,8 @@ impl<'a> History<'a> {
             .await
     }
 
-    /// Reads one page of the messages with `after < seq <= up_to`, in order and in their published form.
+    /// Reads one page of the messages with `after < seq <= up_to`, in order and in their published
+    /// form.
     pub(super) async fn read(&self, after: u64, up_to: u64) -> StoreResult<Vec<(u64, Json)>> {
         let store = &self.context.store;
         let page = store
@@ -188,8 +192,8 @@ impl<'a> History<'a> {
             .collect())
     }
 
-    /// Returns up to `most` messages starting at `from`, each with its seq and in the form subscribers receive, and the
-    /// channel's last seq.
+    /// Returns up to `most` messages starting at `from`, each with its seq and in the form
+    /// subscribers receive, and the channel's last seq.
     pub async fn list(
         &self,
         retention: Retention,

@@ -1,5 +1,5 @@
-//! Interventions: questions that wait for a person's answer. They are stored until settled, and sent to each of the
-//! person's connections, including later ones.
+//! Interventions: questions that wait for a person's answer. They are stored until settled, and
+//! sent to each of the person's connections, including later ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -110,6 +110,7 @@ impl Interventions {
             InterventionId::new(now, self.context.environment.id_entropy()),
             now,
         )?;
+
         let meter = self.meters.of(app);
         let reservation = meter.check().map(|()| meter.reserve())?;
         meter.admit(&self.context.quotas, Json::of(&asked).as_bytes().len())?;
@@ -121,11 +122,13 @@ impl Interventions {
             .map_err(problem)?;
         if stored.id == asked.id {
             reservation.charge();
-            // Notify all nodes first, so that a peer connecting in between does not miss the question.
+            // Notify all nodes first, so that a peer connecting in between does not miss the
+            // question.
             meter.questions.note();
             self.nodes.request(NodeRequest::Asked(app)).await;
             self.directory.notify(app, &stored.to, &stored.frame());
         }
+
         Ok(stored)
     }
 
@@ -139,7 +142,8 @@ impl Interventions {
             .map_err(problem)
     }
 
-    /// Lists an app's open questions after `after`, oldest first, optionally only those addressed to `peer`.
+    /// Lists an app's open questions after `after`, oldest first, optionally only those addressed
+    /// to `peer`.
     pub async fn list_open(
         &self,
         app: AppId,
@@ -190,7 +194,8 @@ impl Interventions {
         self.get(app, id).await
     }
 
-    /// Stores a question's outcome and notifies both sides. Returns `false` if it was already settled.
+    /// Stores a question's outcome and notifies both sides. Returns `false` if it was already
+    /// settled.
     async fn settle(&self, app: AppId, settled: &Intervention) -> Result<bool, Problem> {
         match self
             .context
@@ -202,11 +207,13 @@ impl Interventions {
             Err(StoreError::Conflict) => return Ok(false),
             Err(error) => return Err(problem(error)),
         }
+
         let frame = settled.frame();
         self.directory.notify(app, &settled.to, &frame);
         if settled.from != settled.to {
             self.directory.notify(app, &settled.from, &frame);
         }
+
         self.context
             .pubsub
             .publish(&question_topic(settled.id), SETTLED, Json::null());
@@ -230,6 +237,7 @@ impl Interventions {
             .pubsub
             .listen(question_topic(id), listener, settled.clone())
             .await;
+
         let asked = self.get(app, id).await?;
         if asked.status != Status::Open
             || tokio::time::timeout(longest, settled.notified())
@@ -238,6 +246,7 @@ impl Interventions {
         {
             return Ok(asked);
         }
+
         self.get(app, id).await
     }
 
@@ -245,7 +254,8 @@ impl Interventions {
     pub async fn end_expired(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
         for (app, asked) in self.context.store.due_interventions(now, DUE_MAX).await? {
-            // Another node may have settled the question first. Failures are retried by the next sweep.
+            // Another node may have settled the question first. Failures are retried by the next
+            // sweep.
             let _settled = self.settle(app, &asked.end(now)).await;
         }
         Ok(())
@@ -278,6 +288,7 @@ impl Peer {
         let Some(asked) = self.meter.questions.unknown() else {
             return;
         };
+
         let peer = self.clone();
         span::spawn(async move {
             let app = peer.app();
@@ -286,6 +297,7 @@ impl Peer {
                 Ok(open) if open.is_empty() => return peer.meter.questions.none_until(asked),
                 _ => {}
             }
+
             let mut after = None;
             loop {
                 let part = interventions
@@ -299,6 +311,7 @@ impl Peer {
                 };
                 let Some(last) = open.last() else { return };
                 after = Some(last.id);
+
                 for asked in &open {
                     peer.expect_reply();
                     // There may be many open questions, so respect backpressure.
@@ -362,7 +375,8 @@ impl Peer {
         });
     }
 
-    /// Spawns `work`, which waits for the store, then replies, with the id of a new question if there is one.
+    /// Spawns `work`, which waits for the store, then replies, with the id of a new question if
+    /// there is one.
     fn reply_async<F, W>(self: &Arc<Self>, request: Option<&str>, work: W)
     where
         F: Future<Output = Result<Option<InterventionId>, Problem>> + Send,

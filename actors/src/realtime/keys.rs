@@ -77,7 +77,9 @@ impl Keys {
         if known.is_some() || self.unknown.get(&id).is_some_and(is_recent) {
             return Ok(known);
         }
-        // Taken before the read, so that a concurrent revocation also closes the connection being opened.
+
+        // Taken before the read, so that a concurrent revocation also closes the connection being
+        // opened.
         let as_of = self.connections.ends();
         let found = match self.context.store.app_key(id).await {
             Ok((key, app)) if key.revoked_at.is_none() => Some(KnownKey {
@@ -90,6 +92,7 @@ impl Keys {
             Err(StoreError::Suspended) => return Ok(None),
             Err(error) => return Err(error),
         };
+
         match &found {
             Some(known) => _ = self.known.insert(id, (now_ms, known.clone())),
             None => _ = self.unknown.insert(id, now_ms),

@@ -1,5 +1,5 @@
-//! A channel subscriber and its backlog. It gets the member list first, then the history it asked for, then what was
-//! published meanwhile.
+//! A channel subscriber and its backlog. It gets the member list first, then the history it asked
+//! for, then what was published meanwhile.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ const AT_ONCE_BYTES_MAX: usize = 64 * 1024;
 
 /// Fields that few subscribers need.
 struct More {
-    /// The connection id, which differs from the member id if it subscribes under an alias or in a group.
+    /// The connection id, which differs from the member id if it subscribes under an alias or in a
+    /// group.
     by: u64,
     /// The subscriber's alias for the channel.
     label: Option<SmolStr>,
@@ -102,7 +103,8 @@ impl Member {
         self
     }
 
-    /// Schedules a replay ahead of live messages. Does nothing for group members or during another replay.
+    /// Schedules a replay ahead of live messages. Does nothing for group members or during another
+    /// replay.
     pub fn replay(&mut self, replay: Replay) {
         let by = self.id;
         let more = self.more.get_or_insert_with(|| {
@@ -128,14 +130,15 @@ impl Member {
         self.more.as_mut()?.rest.as_mut()
     }
 
-    /// Claims the replay for the calling task. Returns `None` if there is none or it is already claimed.
+    /// Claims the replay for the calling task. Returns `None` if there is none or it is already
+    /// claimed.
     pub fn begin_reading(&mut self) -> Option<()> {
         let rest = self.rest()?;
         (!std::mem::replace(&mut rest.is_coming, true)).then_some(())
     }
 
-    /// The range still to be read from the store. A large buffered backlog is merged into it, so that it is sent in
-    /// pages.
+    /// The range still to be read from the store. A large buffered backlog is merged into it, so
+    /// that it is sent in pages.
     pub fn missing(&mut self) -> Option<Replay> {
         let rest = self.rest()?;
         let is_much = || rest.waiting.iter().map(Bytes::len).sum::<usize>() > AT_ONCE_BYTES_MAX;
@@ -192,8 +195,8 @@ impl Member {
         self.more.as_ref()?.label.as_ref()
     }
 
-    /// Writes or buffers messages. `stored` is their seq range if they are stored, which lets a full connection catch up
-    /// later instead of being closed.
+    /// Writes or buffers messages. `stored` is their seq range if they are stored, which lets a
+    /// full connection catch up later instead of being closed.
     pub fn take(&mut self, frames: Bytes, stored: Option<Replay>) -> Outcome {
         let fits = |waiting: &[Bytes]| {
             waiting.iter().map(Bytes::len).sum::<usize>() + frames.len() <= WAITING_BYTES_MAX
@@ -207,6 +210,7 @@ impl Member {
                 rest.waiting_to = waiting_to;
                 return Outcome::Taken;
             }
+
             if let Some(up_to) = waiting_to {
                 rest.waiting.clear();
                 rest.replay.up_to = up_to;
@@ -228,6 +232,7 @@ impl Member {
                 return Outcome::Full;
             }
         }
+
         self.peer
             .close(CloseCode::Overloaded, "the client is reading too slowly");
         Outcome::Gone

@@ -1,19 +1,23 @@
 //! The realtime channels at `/v1`, built on the node's shared topics, presence and connections.
 //!
-//! A channel maps to a topic of its app, in both [`crate::pubsub`] and [`crate::presence`]. This module adds what these
-//! clients expect: the member list follows the subscription's reply in one frame, and existing members learn of the
-//! newcomer before that.
+//! A channel maps to a topic of its app, in both [`crate::pubsub`] and [`crate::presence`]. This
+//! module adds what these clients expect: the member list follows the subscription's reply in one
+//! frame, and existing members learn of the newcomer before that.
 //!
 //! # Layout
 //! * `peer`: a connection; `directory`: finds and reaches it; `expiry`: closes it with its token
-//! * `subscriptions`: what it receives; `subscribing`: how that changes; `patterns`: wildcard subscriptions
+//! * `subscriptions`: what it receives; `subscribing`: how that changes; `patterns`: wildcard
+//!   subscriptions
 //! * `rooms`: the channels in use on this node; `room`: one channel's subscribers, each a `member`
-//! * `publishing`: accepts messages; `history`: stores them; `replay`: delivers them in order and fills gaps
+//! * `publishing`: accepts messages; `history`: stores them; `replay`: delivers them in order and
+//!   fills gaps
 //! * `resuming`: continues subscriptions after a close that the server chose
 //! * `groups`: subscribers that share messages; `slots`: group members that acknowledge each
-//! * `interventions`: questions to people; `bridge`: maps peers to agents and channels to Phoenix topics
+//! * `interventions`: questions to people; `bridge`: maps peers to agents and channels to Phoenix
+//!   topics
 //! * `node_requests`: requests to all nodes
-//! * `apps`, [`keys`], `usage`: app management, the key cache and quotas; [`end_users`]: what their tokens depend on
+//! * `apps`, [`keys`], `usage`: app management, the key cache and quotas; [`end_users`]: what their
+//!   tokens depend on
 
 mod apps;
 mod bridge;
@@ -73,7 +77,8 @@ pub use self::publishing::{PeerMessage, Publish};
 /// Event for a message published on a channel.
 const MESSAGE: &str = "message";
 
-/// Wires the parts, hands them to connections and endpoints, and routes other nodes' requests to them.
+/// Wires the parts, hands them to connections and endpoints, and routes other nodes' requests to
+/// them.
 pub struct Realtime {
     pub apps: Apps,
     pub keys: Arc<Keys>,
@@ -102,6 +107,7 @@ impl Realtime {
             connections,
             ..
         } = &**core;
+
         let queues = core.queues.clone();
         let nodes = Arc::new(Nodes::new(context.clone()));
         let keys = Arc::new(Keys::new(context, connections.clone()));
@@ -111,12 +117,14 @@ impl Realtime {
             connections.clone(),
             nodes.clone(),
         ));
+
         let directory = Arc::new(Directory::new(context.clone(), nodes.clone()));
         let rooms = Arc::new(Rooms::new(
             context.clone(),
             presence.clone(),
             meters.clone(),
         ));
+
         let patterns = Arc::new(Patterns::new(
             context.pubsub.clone(),
             meters.clone(),
@@ -128,6 +136,7 @@ impl Realtime {
             patterns,
             groups,
         });
+
         Arc::new(Self {
             apps: Apps {
                 context: context.clone(),
@@ -227,6 +236,7 @@ impl Listener for Weak<Realtime> {
         let Some(realtime) = self.upgrade() else {
             return;
         };
+
         // A newer node may send events that this node cannot read.
         let _unreadable = match event {
             REQUEST => payload

@@ -1,7 +1,8 @@
-//! Requests to all nodes: confirm that presence was delivered, count or close connections, reload an app.
+//! Requests to all nodes: confirm that presence was delivered, count or close connections, reload
+//! an app.
 //!
-//! Requests and replies are ordinary publications, so they arrive after the sender's earlier presence updates. A node
-//! that does not reply in time is skipped.
+//! Requests and replies are ordinary publications, so they arrive after the sender's earlier
+//! presence updates. A node that does not reply in time is skipped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +23,8 @@ use crate::runtime::reply::Reply;
 
 /// The topic for requests to all nodes.
 const NODES: &str = "v1-nodes";
-/// The topic for requests that nodes of 92300d0 cannot read, so that nobody waits for their replies.
+/// The topic for requests that nodes of 92300d0 cannot read, so that nobody waits for their
+/// replies.
 const NEWER_NODES: &str = "v1-nodes-2";
 pub(super) const REQUEST: &str = "ask";
 pub(super) const REPLY: &str = "answer";
@@ -106,6 +108,7 @@ impl Nodes {
         } else {
             NODES
         };
+
         let request = Json::of(&Envelope {
             number,
             from: cluster.me().name.as_str().into(),
@@ -122,6 +125,7 @@ impl Nodes {
                 .count();
             recipients.saturating_sub(suspects)
         };
+
         self.replies
             .collect(number, REPLY_WITHIN, send)
             .await

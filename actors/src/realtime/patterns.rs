@@ -1,4 +1,5 @@
-//! Pattern subscriptions: a listener receives all publications of the app and filters them by channel.
+//! Pattern subscriptions: a listener receives all publications of the app and filters them by
+//! channel.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -47,6 +48,7 @@ impl Listener for PatternListener {
         let Some(message) = Message::read(payload).filter(|message| message.by != peer.id) else {
             return;
         };
+
         let channel = message
             .channel
             .and_then(|channel| serde_json::from_str::<String>(channel.get()).ok());
@@ -54,6 +56,7 @@ impl Listener for PatternListener {
         let Some(with_metadata) = peer.channels.lock().wants(&channel) else {
             return;
         };
+
         let mut frame = Vec::with_capacity(message.data.get().len() + 128);
         message.write_frame(&mut frame, &channel, with_metadata);
         peer.broadcast(&encoder::text(&frame));
@@ -99,6 +102,7 @@ impl Patterns {
             .pubsub
             .listen(patterns_topic(peer.app()), peer.id, listener)
             .await;
+
         peer.meter
             .pattern_peers
             .lock()

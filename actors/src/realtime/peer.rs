@@ -93,6 +93,7 @@ impl Peer {
             principal,
             metadata,
         } = admission;
+
         let now_ms = realtime.context.environment.monotonic_ms();
         // 0 means no connection.
         let id = u64::from_be_bytes(realtime.context.environment.random()).max(1);
@@ -112,6 +113,7 @@ impl Peer {
             realtime,
             grant,
         });
+
         // Hold direct messages until the welcome frame is written.
         let greeted = Due::new(&peer);
         peer.register(as_of, owner, address).await;
@@ -122,6 +124,7 @@ impl Peer {
             now,
             metadata.as_ref(),
         );
+
         peer.write(welcome.as_bytes());
         drop(greeted);
         peer.send_open_questions();
@@ -136,7 +139,9 @@ impl Peer {
         self.realtime.context.metrics.sockets.inc();
         realtime.directory.add(self);
         realtime.expiries.add(self);
-        // The connection is registered under its key, so that revoking the key closes the connection.
+
+        // The connection is registered under its key, so that revoking the key closes the
+        // connection.
         let principal = Principal {
             address: Some(address),
             ..key_principal(&self.grant.key, owner, as_of)
@@ -160,6 +165,7 @@ impl Peer {
         if self.is_over.load(Ordering::Relaxed) {
             return;
         }
+
         let now_ms = self.realtime.context.environment.monotonic_ms();
         let Request { id, asked } =
             request::read(text, self.realtime.context.limits.json_depth_max);
@@ -175,6 +181,7 @@ impl Peer {
             );
             return;
         }
+
         let id = id.map(RawValue::get);
         let (kind, done) = match asked {
             Ok(ClientRequest::Ping) => {
@@ -219,12 +226,14 @@ impl Peer {
             }
             Err(problem) => ("refused", Err(problem)),
         };
+
         self.realtime
             .context
             .metrics
             .messages_received
             .get_or_create(&[("kind", kind)])
             .inc();
+
         if let Err(problem) = done {
             self.refuse(problem, id);
         }
@@ -243,7 +252,8 @@ impl Peer {
         }
     }
 
-    /// Publishes and replies. On a channel with history, the reply waits until the message is stored.
+    /// Publishes and replies. On a channel with history, the reply waits until the message is
+    /// stored.
     fn publish(
         &self,
         name: &str,
@@ -257,6 +267,7 @@ impl Peer {
             self.meter.check()?;
             return self.emit_chunk(&topic, data, key, request);
         }
+
         let later = || {
             let peer = self.myself.clone();
             let request = request.map(Box::<str>::from);
@@ -271,6 +282,7 @@ impl Peer {
                 (None, ..) => {}
             }
         };
+
         let publish = Publish {
             grant: &self.grant,
             name,
@@ -284,6 +296,7 @@ impl Peer {
         {
             self.acknowledge(request);
         }
+
         Ok(())
     }
 
@@ -304,6 +317,7 @@ impl Peer {
                 .ok_or(Problem::PeerNotFound)?;
             self.write_to_agent(agent, data, request)?;
         }
+
         Ok(())
     }
 
@@ -364,6 +378,7 @@ impl Connection for Peer {
             .iter()
             .map(|subscribed| subscribed.name.to_string())
             .collect();
+
         Description {
             protocol: "v1",
             app: Some(self.app()),
@@ -385,8 +400,8 @@ impl Connection for Peer {
                 peer.write(&frame::going_away(RETRY_AFTER_MS));
                 peer.close(CloseCode::Disconnected, "the node is shutting down");
             }),
-            // The credential ended during registration, or too many others did to tell. Clients reconnect after this
-            // code and authenticate again.
+            // The credential ended during registration, or too many others did to tell. Clients
+            // reconnect after this code and authenticate again.
             CloseCode::Disconnected if self.registered.get().is_none() => self.close(code, reason),
             CloseCode::Disconnected => self.close(CloseCode::InvalidToken, reason),
             other => self.close(other, reason),
@@ -458,12 +473,14 @@ impl SocketHandler for Peer {
             .count_close(self.sink.close_code());
         self.is_over.store(true, Ordering::Relaxed);
         self.sink.kill();
+
         let realtime = &self.realtime;
         realtime.directory.remove(self);
         realtime.expiries.remove(self);
         for socket in self.inner_sockets() {
             socket.finish();
         }
+
         let channels = self.channels.lock().end();
         // Dropped outside the lock.
         drop(channels);

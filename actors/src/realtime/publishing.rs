@@ -68,8 +68,9 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes on all nodes, in order per caller. Returns `true` if that is done. Otherwise the store is involved, and
-    /// the callback that `later` builds gets the outcome. Only a new message counts against the app's quota.
+    /// Publishes on all nodes, in order per caller. Returns `true` if that is done. Otherwise the
+    /// store is involved, and the callback that `later` builds gets the outcome. Only a new message
+    /// counts against the app's quota.
     pub(super) fn publish<F: FnOnce(Outcome) + Send + 'static>(
         &self,
         meter: &Arc<Meter>,
@@ -88,6 +89,7 @@ impl Publisher {
         if meter.is_bound() && topic_of(channel, false)?.is_some() {
             return Err(Problem::ChannelNotAuthorized);
         }
+
         check_data(message.data.as_str())?;
         key.map(check_key).transpose()?;
         meter.check()?;
@@ -101,10 +103,12 @@ impl Publisher {
                 answer(outcome);
             }
         };
+
         let Features { history, groups } = meter.features(channel);
         if key.is_some() && history.is_none() {
             return Err(Problem::NotEnabled);
         }
+
         let encoded = message.encode(None);
         let copies = if groups {
             self.queues
@@ -116,6 +120,7 @@ impl Publisher {
         if let rows @ 1.. = copies.len() + usize::from(history.is_some()) {
             meter.admit(&self.quotas, rows * (ROW_BYTES + encoded.as_bytes().len()))?;
         }
+
         if let Some(retention) = history {
             let answer = later();
             let now = self.environment.now();
@@ -129,12 +134,14 @@ impl Publisher {
                 said: encoded,
                 copies,
             };
+
             self.history
                 .store(publication, channel.into(), groups, |stored| {
                     answer(stored.map(Some))
                 })?;
             return Ok(false);
         }
+
         self.fanout.send(app, channel, groups, encoded, || {
             message.encode(Some(channel))
         });
@@ -142,6 +149,7 @@ impl Publisher {
             meter.count();
             return Ok(true);
         }
+
         let answer = later();
         self.queues.groups.queue(app, copies, move |queued| {
             answer(queued.map(|()| None).or(Err(Problem::BackendError)))
@@ -149,7 +157,8 @@ impl Publisher {
         Ok(false)
     }
 
-    /// Publishes for a caller without a connection. Also returns the number of subscriptions that the message reaches.
+    /// Publishes for a caller without a connection. Also returns the number of subscriptions that
+    /// the message reaches.
     pub async fn publish_and_wait(
         &self,
         meter: &Arc<Meter>,
@@ -167,6 +176,7 @@ impl Publisher {
         } else {
             outcome.await.map_err(|_| Problem::InternalError)??
         };
+
         let is_new = matches!(stored, None | Some(Stored::New(_)));
         let patterns = &self.fanout.patterns;
         Ok((

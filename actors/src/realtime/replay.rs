@@ -1,5 +1,6 @@
-//! Delivery on channels with history: each subscriber gets every message once and in order, whichever node accepted it.
-//! Messages that a node or a returning subscriber missed are read from the store.
+//! Delivery on channels with history: each subscriber gets every message once and in order,
+//! whichever node accepted it. Messages that a node or a returning subscriber missed are read from
+//! the store.
 
 use std::time::Duration;
 
@@ -38,8 +39,8 @@ pub(super) struct ChannelPosition {
     pub recovered: Option<bool>,
 }
 
-/// Returns the seq after which replay starts on a channel at `position`, and whether the whole requested range is
-/// available.
+/// Returns the seq after which replay starts on a channel at `position`, and whether the whole
+/// requested range is available.
 pub(super) fn replay_start(
     from: Option<Start>,
     position: u64,
@@ -63,7 +64,8 @@ impl Room {
         History::of(&self.rooms.context, self.app, &self.channel)
     }
 
-    /// Starts ordered delivery if necessary, catches this node up with the store, and returns the stored range.
+    /// Starts ordered delivery if necessary, catches this node up with the store, and returns the
+    /// stored range.
     pub async fn sync(&self, retention: Retention) -> StoreResult<ChannelSpan> {
         self.inner.lock().order.get_or_insert_default();
         let span = self.history().span(retention).await?;
@@ -75,13 +77,14 @@ impl Room {
                 self.deliver(members, &next);
             }
         }
+
         // A subscriber coming from another node may be ahead of this one.
         self.read_up_to(span.last).await?;
         Ok(span)
     }
 
-    /// Adds a subscriber (`None` if it has unsubscribed meanwhile). It receives the member list, then any requested
-    /// history, then everything published from now on.
+    /// Adds a subscriber (`None` if it has unsubscribed meanwhile). It receives the member list,
+    /// then any requested history, then everything published from now on.
     pub fn enter(
         &self,
         member: Option<Member>,
@@ -98,6 +101,7 @@ impl Room {
                 recovered: Some(false),
             });
         };
+
         let position = inner
             .order
             .as_ref()
@@ -110,6 +114,7 @@ impl Room {
             });
             self.admit(&mut inner, member);
         }
+
         Some(ChannelPosition {
             seq: position,
             recovered,
@@ -129,9 +134,11 @@ impl Room {
             .order
             .as_ref()
             .map_or(span.last, |order| order.position());
+
         let Some(member) = inner.members.get_mut(id) else {
             return Ok(None);
         };
+
         let (behind, recovered) = replay_start(from, position, span);
         if from.is_some() {
             member.replay(Replay {
@@ -139,6 +146,7 @@ impl Room {
                 up_to: position,
             });
         }
+
         Ok(Some(ChannelPosition {
             seq: position,
             recovered,
@@ -156,12 +164,14 @@ impl Room {
             let mut inner = self.inner.lock();
             let Inner { members, order, .. } = &mut *inner;
             let Some(order) = order else { return Ok(()) };
+
             // Seqs missing from the store have expired and are skipped.
             let mut next = Vec::new();
             let now_ms = self.rooms.context.environment.now().unix_ms();
             if read.is_empty() {
                 next.extend(order.skip_to(up_to, now_ms));
             }
+
             for (seq, message) in read {
                 next.extend(order.skip_to(seq - 1, now_ms));
                 // Timestamp 0: all that matters is that it was published in the past.
@@ -176,6 +186,7 @@ impl Room {
         let Some(room) = self.myself.upgrade() else {
             return;
         };
+
         span::spawn(async move {
             tokio::time::sleep(GAP_WAIT).await;
             loop {
@@ -199,6 +210,7 @@ impl Room {
         let Some(room) = self.myself.upgrade() else {
             return;
         };
+
         span::spawn(async move {
             let is_new = room
                 .inner
@@ -209,6 +221,7 @@ impl Room {
             if is_new.is_none() {
                 return;
             }
+
             let history = room.history();
             loop {
                 let (sink, Replay { behind, up_to }) = {
@@ -221,6 +234,7 @@ impl Room {
                         None => return member.go_live(),
                     }
                 };
+
                 let read = match history.read(behind, up_to).await {
                     Ok(read) => read,
                     Err(error) => {
@@ -231,6 +245,7 @@ impl Room {
                         );
                     }
                 };
+
                 let last = read.last().map_or(up_to, |(seq, _)| *seq);
                 let frames = {
                     let mut inner = room.inner.lock();
@@ -243,6 +258,7 @@ impl Room {
                         .collect::<Vec<_>>();
                     room.encode_for(member, &messages)
                 };
+
                 loop {
                     match room.write_replayed(id, &frames, last) {
                         Outcome::Taken => break,
@@ -254,12 +270,14 @@ impl Room {
         });
     }
 
-    /// Writes and advances under one lock, so that a subscriber's position is exact whenever it leaves.
+    /// Writes and advances under one lock, so that a subscriber's position is exact whenever it
+    /// leaves.
     fn write_replayed(&self, id: u64, frames: &Bytes, last: u64) -> Outcome {
         let mut inner = self.inner.lock();
         let Some(member) = inner.members.get_mut(id) else {
             return Outcome::Gone;
         };
+
         let outcome = if frames.is_empty() {
             Outcome::Taken
         } else {
@@ -302,6 +320,7 @@ mod tests {
                 "{from:?} at {position}"
             );
         }
+
         assert_eq!(
             replay_start(Some(Start::Since(0)), 0, ChannelSpan::default()),
             (0, Some(true))

@@ -1,7 +1,9 @@
-//! Continues subscriptions across a close that the server chose: a token's expiry, a drain, an operator's disconnect.
+//! Continues subscriptions across a close that the server chose: a token's expiry, a drain, an
+//! operator's disconnect.
 //!
-//! The official SDKs repeat a subscription word for word, without a seq. So the node stores the position of each
-//! before it closes the connection, and the first equal subscription of the same peer, on any node, takes it over.
+//! The official SDKs repeat a subscription word for word, without a seq. So the node stores the
+//! position of each before it closes the connection, and the first equal subscription of the same
+//! peer, on any node, takes it over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +59,7 @@ impl Peer {
         let Some(peer) = self.myself.upgrade().filter(|_| self.stop_reading()) else {
             return;
         };
+
         let ends_at = self.realtime.context.environment.now().plus_ms(LIFETIME_MS);
         let positions = self.leave_rooms().into_iter().chain(self.leave_streams());
         let positions: Vec<_> = positions
@@ -67,9 +70,11 @@ impl Peer {
                 ends_at,
             })
             .collect();
+
         if positions.is_empty() {
             return close(self);
         }
+
         let (reply, saved) = Reply::channel();
         let _unbounded = self
             .realtime
@@ -84,7 +89,8 @@ impl Peer {
 
 pub(super) type Positions = (Vec<SavedPosition>, Reply<()>);
 
-/// Stores where subscriptions stopped. A drain closes all connections at once, so they share transactions.
+/// Stores where subscriptions stopped. A drain closes all connections at once, so they share
+/// transactions.
 pub(super) struct PositionWriter(pub Arc<Context>);
 
 impl Commit for PositionWriter {

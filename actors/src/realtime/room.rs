@@ -1,8 +1,10 @@
-//! A channel's subscribers on this node. Messages and presence changes are encoded once for all of them.
+//! A channel's subscribers on this node. Messages and presence changes are encoded once for all of
+//! them.
 //!
-//! Members are tracked in presence once anybody could see them there. In a cluster that is at once: a subscriber on any
-//! node may ask for the member list. A lone node knows from its rooms who is in a channel, and tracks nobody until a
-//! member with the `presence` action enters. That spares the audience of a broadcast the memory of an entry each.
+//! Members are tracked in presence once anybody could see them there. In a cluster that is at once:
+//! a subscriber on any node may ask for the member list. A lone node knows from its rooms who is in
+//! a channel, and tracks nobody until a member with the `presence` action enters. That spares the
+//! audience of a broadcast the memory of an entry each.
 
 use std::borrow::Cow;
 use std::sync::{Arc, LazyLock, Weak};
@@ -103,7 +105,8 @@ impl Room {
         self.subscription.get_or_init(listen).await;
     }
 
-    /// Adds a member. It is tracked under the room's lock, so that a message published on seeing the peer reaches it.
+    /// Adds a member. It is tracked under the room's lock, so that a message published on seeing
+    /// the peer reaches it.
     pub(super) fn admit(&self, inner: &mut Inner, mut member: Member) {
         let track = |member: &mut Member| {
             let key = member.peer_id().clone();
@@ -114,6 +117,7 @@ impl Room {
                 shown(entry),
             )));
         };
+
         if member.sees_others && inner.observing.is_none() {
             let mut untracked: Vec<_> = inner
                 .members
@@ -126,9 +130,11 @@ impl Room {
             let observer = Arc::new(TopicListener(self.myself.clone()));
             inner.observing = Some(self.rooms.presence.observe(self.topic.clone(), observer));
         }
+
         if inner.observing.is_some() || !self.rooms.context.cluster.is_alone() {
             track(&mut member);
         }
+
         inner.entered = inner.entered.wrapping_add(1);
         member.number = inner.entered;
         inner.members.insert(member);
@@ -165,15 +171,18 @@ impl Room {
             is_filling,
             ..
         } = &mut *inner;
+
         let Some(first) = messages.iter().find_map(|message| message.kept) else {
             return self.write_to_members(members, &messages);
         };
+
         let now_ms = self.rooms.context.environment.now().unix_ms();
         let order = order.get_or_insert_with(|| {
             let mut order = Box::new(InOrder::default());
             order.begin(first.seq - 1, now_ms);
             order
         });
+
         let mut next = Vec::new();
         for (_, payload) in events {
             match Message::read(payload).and_then(|message| message.kept) {
@@ -181,6 +190,7 @@ impl Room {
                 None => next.push(payload.clone()),
             }
         }
+
         if order.gap().is_some() && !std::mem::replace(is_filling, true) {
             self.fill_gaps();
         }
@@ -197,6 +207,7 @@ impl Room {
         if messages.is_empty() {
             return;
         }
+
         let seqs = || {
             messages
                 .iter()
@@ -207,12 +218,14 @@ impl Room {
             behind: first - 1,
             up_to: last,
         });
+
         let mut forms: [Option<Bytes>; 2] = [None, None];
         let delivered = &self.rooms.context.metrics.delivered;
         let write = |member: &mut Member| {
             if member.shares() {
                 return true;
             }
+
             // Publishers do not receive their own messages.
             let by = member.by();
             let own = messages.iter().filter(|message| message.by == by).count();
@@ -224,6 +237,7 @@ impl Room {
             } else {
                 self.encode_for(member, messages)
             };
+
             let outcome = if frames.is_empty() {
                 Outcome::Taken
             } else {
@@ -236,6 +250,7 @@ impl Room {
                 Outcome::Full => self.replay(member.id),
                 Outcome::Gone => return false,
             }
+
             true
         };
         batch::scope(|| members.retain_mut(write));
@@ -246,10 +261,12 @@ impl Room {
         let Some(message) = Message::read(message) else {
             return false;
         };
+
         let mut inner = self.inner.lock();
         let Some(member) = inner.members.get_mut(id) else {
             return false;
         };
+
         let frames = self.encode_for(member, &[message]);
         match &mut member.state {
             State::New(waiting) => {
@@ -293,6 +310,7 @@ impl Room {
             push_header(&mut out, Opcode::Text, text.len());
             out.extend_from_slice(&text);
         }
+
         out.into()
     }
 
@@ -306,18 +324,21 @@ impl Room {
             if news.is_empty() {
                 return;
             }
+
             let names = || {
                 news.joined
                     .iter()
                     .chain(&news.left)
                     .map(|(peer, _)| peer.clone())
             };
+
             let frames_to = |peer: &str, channel: &str| -> Vec<Bytes> {
                 news.frames(channel, peer)
                     .iter()
                     .map(|frame| encoder::text(frame))
                     .collect()
             };
+
             let mut common = None;
             members.retain_mut(|member| {
                 match &mut member.state {
@@ -330,6 +351,7 @@ impl Room {
                     }
                     State::Live => {}
                 }
+
                 let channel = member.label().unwrap_or(&self.channel);
                 let is_alone = member.label().is_some() || news.are_of(member.peer_id());
                 let own = is_alone.then(|| frames_to(member.peer_id(), channel));
@@ -351,7 +373,8 @@ impl Room {
             .for_each(|(id, sink)| self.when_drained(&sink, id, Self::catch_up));
     }
 
-    /// Calls `then` once the subscriber's sink has drained. Must not be called under the room's lock.
+    /// Calls `then` once the subscriber's sink has drained. Must not be called under the room's
+    /// lock.
     fn when_drained(&self, sink: &Arc<Sink>, id: u64, then: fn(&Self, u64)) {
         let room = self.myself.clone();
         let resume = move || {
@@ -362,7 +385,8 @@ impl Room {
         sink.when_drained(Box::new(resume));
     }
 
-    /// Sends the current state of the peers that joined or left while the subscriber's sink was full.
+    /// Sends the current state of the peers that joined or left while the subscriber's sink was
+    /// full.
     fn catch_up(&self, id: u64) {
         let mut inner = self.inner.lock();
         let Inner { peers, members, .. } = &mut *inner;
@@ -372,6 +396,7 @@ impl Room {
         let State::Behind(changed) = &member.state else {
             return;
         };
+
         let mut news = News::default();
         for peer in changed {
             match peers.get(peer) {
@@ -379,6 +404,7 @@ impl Room {
                 None => news.left.push((peer.clone(), entry(peer, None))),
             }
         }
+
         let frames = news.frames(member.label().unwrap_or(&self.channel), member.peer_id());
         let frames: Vec<Bytes> = frames.iter().map(|frame| encoder::text(frame)).collect();
         if write_all(&member.sink, &frames) == Outcome::Full {
@@ -389,13 +415,15 @@ impl Room {
         member.state = State::Live;
     }
 
-    /// Sends a subscriber the member list, then its requested history, then the messages buffered meanwhile.
+    /// Sends a subscriber the member list, then its requested history, then the messages buffered
+    /// meanwhile.
     pub fn send_backlog(&self, id: u64) {
         let mut inner = self.inner.lock();
         let Inner { peers, members, .. } = &mut *inner;
         let Some(member) = members.get_mut(id) else {
             return;
         };
+
         if member.sees_others {
             let mut parts =
                 peers.snapshot(member.label().unwrap_or(&self.channel), member.peer_id());
@@ -405,6 +433,7 @@ impl Room {
                 Opcode::Text,
                 parts.iter().map(Bytes::len).sum(),
             );
+
             parts.insert(0, header.into());
             if member.sink.write(Class::Snapshot, &parts) == Outcome::Full {
                 let sink = member.sink.clone();
@@ -412,14 +441,17 @@ impl Room {
                 return self.when_drained(&sink, id, Self::send_backlog);
             }
         }
+
         if let State::New(waiting) = &mut member.state {
             let waiting = std::mem::take(waiting);
             member.state = State::Live;
             member.take_all(waiting);
         }
+
         if member.missing().is_none() {
             return member.go_live();
         }
+
         drop(inner);
         self.replay(id);
     }

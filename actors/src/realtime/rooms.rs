@@ -21,7 +21,8 @@ use crate::ports::store::StoreResult;
 use crate::presence::Presence;
 use crate::runtime;
 
-/// Longest channel name used verbatim in a topic. Longer names are hashed, because other nodes reject long topics.
+/// Longest channel name used verbatim in a topic. Longer names are hashed, because other nodes
+/// reject long topics.
 const NAME_BYTES_MAX: usize = 128;
 const LISTED_MAX: usize = 1_000;
 const LISTED_FOR: Duration = Duration::from_secs(30);
@@ -43,7 +44,8 @@ pub struct Rooms {
     pub(super) presence: Arc<Presence>,
     meters: Arc<Meters>,
     by_topic: Mutex<HashMap<SmolStr, Weak<Room>>>,
-    /// Channels that stay observed after their peers were listed, so that the next page finds the entries here.
+    /// Channels that stay observed after their peers were listed, so that the next page finds the
+    /// entries here.
     listed: Mutex<HashSet<SmolStr>>,
     /// Whether a check for missed messages is scheduled.
     is_check_due: AtomicBool,
@@ -124,9 +126,11 @@ impl Rooms {
                 .rev()
                 .collect();
         }
+
         let Some(room) = self.get(&topic) else {
             return BTreeMap::new();
         };
+
         let mut members: Vec<_> = room
             .inner
             .lock()
@@ -157,6 +161,7 @@ impl Rooms {
             barrier.wait().await;
             entries = self.presence.entries(&topic);
         }
+
         let mut listed = self.listed.lock();
         if observing.is_some() && listed.len() < LISTED_MAX && listed.insert(topic.clone()) {
             let rooms = self.clone();
@@ -166,6 +171,7 @@ impl Rooms {
                 drop(observing);
             });
         }
+
         entries
     }
 
@@ -180,12 +186,14 @@ impl Rooms {
             .map_or(0, |room| room.inner.lock().members.len())
     }
 
-    /// Called when publications between nodes may have been lost: rooms with history catch up from the store.
+    /// Called when publications between nodes may have been lost: rooms with history catch up from
+    /// the store.
     pub(crate) fn handle_loss(self: &Arc<Self>) {
         self.meters.forget_questions();
         if self.is_check_due.swap(true, Ordering::AcqRel) {
             return;
         }
+
         let rooms = self.clone();
         runtime::spawn(async move {
             tokio::time::sleep(GAP_WAIT).await;

@@ -1,5 +1,5 @@
-//! Group members that limit how many messages they hold at once. Their messages go through a work queue, so they are
-//! stored, and redelivered to another member when one is lost.
+//! Group members that limit how many messages they hold at once. Their messages go through a work
+//! queue, so they are stored, and redelivered to another member when one is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,8 @@ use crate::runtime::span;
 
 /// How often an idle member marks its group as in use.
 const STILL_HERE: Duration = Duration::from_secs(60);
-/// Free answers to deliveries that the connection does not hold, such as those made before it reconnected.
+/// Free answers to deliveries that the connection does not hold, such as those made before it
+/// reconnected.
 const LATE_ANSWERS_MAX: u16 = 1_000;
 const LOOK_FOR_ROOM: Duration = Duration::from_secs(1);
 
@@ -46,7 +47,8 @@ impl Slots {
 }
 
 impl Peer {
-    /// The peer's worker id in claims. It is stable, so the peer can acknowledge after reconnecting.
+    /// The peer's worker id in claims. It is stable, so the peer can acknowledge after
+    /// reconnecting.
     fn as_worker(&self) -> AgentId {
         AgentId::from_bytes(id_of(&[self.app().as_bytes(), self.grant.peer.as_bytes()]))
     }
@@ -64,6 +66,7 @@ impl Peer {
         else {
             return Ok(None);
         };
+
         let queues = &self.realtime.queues;
         let lane = queues
             .groups
@@ -79,6 +82,7 @@ impl Peer {
                     Ok(None) => return,
                     Ok(Some(WorkerEvent::Revoked(..))) | Err(_) => {}
                 }
+
                 let _next_time = peer
                     .realtime
                     .queues
@@ -97,6 +101,7 @@ impl Peer {
         let Some(message) = Message::read(message) else {
             return;
         };
+
         let mut frame = Vec::new();
         message.write_frame(&mut frame, &asked.label, asked.with_metadata);
         add_delivery(
@@ -106,6 +111,7 @@ impl Peer {
                 attempt: job.work.attempt,
             },
         );
+
         let frame = [encoder::text(&frame)];
         while self.sink.write(Class::Stream, &frame) == Outcome::Full && self.is_there() {
             let _still_full = tokio::time::timeout(LOOK_FOR_ROOM, self.sink.drained()).await;
@@ -129,7 +135,8 @@ impl Peer {
         })
     }
 
-    /// Whether an answer is exempt from the connection's rate, because the server chose how many deliveries to make.
+    /// Whether an answer is exempt from the connection's rate, because the server chose how many
+    /// deliveries to make.
     pub(super) fn is_free_answer(&self, delivery: Delivery) -> bool {
         let callers = self.channels.lock().callers();
         if self.holder(&callers, delivery).is_some() {
@@ -148,6 +155,7 @@ impl Peer {
         if holder.is_some() && !act.ends_claim() {
             return self.acknowledge(request);
         }
+
         let event = Event::Call(
             holder.unwrap_or_else(|| self.as_worker().into()).into(),
             Some(attempt),
@@ -168,6 +176,7 @@ impl Peer {
                         .calls
                         .submit_now(id, hold, Reply::NOBODY);
                 }
+
                 peer.acknowledge(request.as_deref());
             }
             Err(Refusal { code, .. }) if code.retryable() => {

@@ -1,12 +1,13 @@
 //! Subscribes a connection to channels.
 //!
-//! Clients drop messages from peers they do not know, so a subscription is answered only once the other members know
-//! the newcomer. That takes a presence flush here and a round trip to the other nodes, ordered after the presence
-//! update. Concurrent subscriptions share one.
+//! Clients drop messages from peers they do not know, so a subscription is answered only once the
+//! other members know the newcomer. That takes a presence flush here and a round trip to the other
+//! nodes, ordered after the presence update. Concurrent subscriptions share one.
 //!
-//! The member list follows once a pong shows that the answer was read, because a client that receives both together
-//! loses the list. Channel messages and direct messages to the peer wait until then. A silent node prolongs that by up
-//! to two seconds; a newcomer for whom over 1 MiB arrives meanwhile is closed as too slow, and reconnects.
+//! The member list follows once a pong shows that the answer was read, because a client that
+//! receives both together loses the list. Channel messages and direct messages to the peer wait
+//! until then. A silent node prolongs that by up to two seconds; a newcomer for whom over 1 MiB
+//! arrives meanwhile is closed as too slow, and reconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +73,7 @@ impl Peer {
             Some(pattern) => self.grant.may_listen(pattern)?,
             None => self.grant.may_on(Action::Subscribe, &asked.channel)?,
         }
+
         let topic = self.topic_of(&asked.channel)?;
         if topic.is_some()
             && (asked.options.group.is_some() || matches!(asked.options.from, Some(Start::Last(_))))
@@ -81,13 +83,16 @@ impl Peer {
                  messages, set `since` to a sequence number.",
             ));
         }
+
         if let Some((Mount::Main, topic)) = topic {
             self.grant.may(Action::Presence)?;
             return self.join_topic(Mount::Main, topic, Some(&asked.name), None, request);
         }
+
         let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.options)?;
         let request: Option<Box<str>> = request.map(Into::into);
         let peer = self.clone();
+
         // Spawned, because subscribing waits for other nodes and the store.
         span::spawn(async move {
             let request = request.as_deref();
@@ -123,8 +128,8 @@ impl Peer {
         Ok(())
     }
 
-    /// The Phoenix topic that a channel maps to in an agent-bound app. A peer that is not an agent needs a token naming
-    /// the exact channel: a pattern never grants access to the owner's topics.
+    /// The Phoenix topic that a channel maps to in an agent-bound app. A peer that is not an agent
+    /// needs a token naming the exact channel: a pattern never grants access to the owner's topics.
     pub(super) fn topic_of(&self, channel: &str) -> Result<Option<(Mount, String)>, Problem> {
         if !self.meter.is_bound() {
             return Ok(None);
@@ -138,8 +143,8 @@ impl Peer {
         }
     }
 
-    /// Parses the subscription options and checks them against the channel's features. Also returns the pattern, if the
-    /// name has a wildcard.
+    /// Parses the subscription options and checks them against the channel's features. Also returns
+    /// the pattern, if the name has a wildcard.
     fn asked(
         &self,
         name: SmolStr,
@@ -155,6 +160,7 @@ impl Peer {
         };
         let literal = pattern.as_ref().and_then(Pattern::literal);
         literal.as_deref().map(check_channel).transpose()?;
+
         let pattern = pattern.filter(|_| literal.is_none());
         let channel = SmolStr::from(literal.as_deref().unwrap_or(written));
         let label = if written == name.as_str() {
@@ -162,6 +168,7 @@ impl Peer {
         } else {
             name.clone()
         };
+
         let features = self.meter.features(&channel);
         let options = options.or(of_name);
         let asked = SubscribeRequest {
@@ -172,6 +179,7 @@ impl Peer {
             options,
             features,
         };
+
         match (&asked.options.group, asked.options.from) {
             (None, _) if asked.options.slots.is_some() => Err(INVALID_SLOTS),
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
@@ -197,6 +205,7 @@ impl Peer {
             options,
             features,
         } = asked;
+
         let slots = match self.open_slots(asked).await {
             Ok(slots) => slots,
             Err(problem) => {
@@ -204,6 +213,7 @@ impl Peer {
                 return self.refuse(problem, request);
             }
         };
+
         let sees_others = self.grant.may(Action::Presence).is_ok();
         let due = sees_others.then(|| Due::new(self));
         let realtime = &self.realtime;
@@ -221,6 +231,7 @@ impl Peer {
             };
             StoreResult::Ok((Some(room.sync(retention).await?), from))
         };
+
         let (span, from) = match start.await {
             Ok(start) => start,
             Err(error) => {
@@ -229,12 +240,14 @@ impl Peer {
                 return self.refuse(Problem::BackendError, request);
             }
         };
+
         let mut member = Member::new(self, *with_metadata, sees_others);
         let mut id = self.id;
         if name != channel || options.group.is_some() {
             id = u64::from_be_bytes(self.realtime.context.environment.random());
             member = member.also(id, label.clone(), options.group.is_some());
         }
+
         let (standing, has_entered) = {
             let mut channels = self.channels.lock();
             let wanted = channels.wanted(name, generation);
@@ -249,6 +262,7 @@ impl Peer {
                         slots.map_or_else(round_robin, Share::BySlots),
                     ))
                 });
+
                 let key = resumes.then(|| Box::new(self.subscription_key(name, options.from)));
                 subscribed.target = Target::Room(InRoom {
                     room: room.clone(),
@@ -257,14 +271,18 @@ impl Peer {
                     key,
                 });
             }
+
             (standing, has_entered)
         };
+
         realtime.barrier.wait().await;
         self.acknowledge_standing(request, standing);
         if !has_entered {
-            // A later subscription may have this id by now, and its member list need not be complete yet.
+            // A later subscription may have this id by now, and its member list need not be
+            // complete yet.
             return;
         }
+
         self.until_read().await;
         room.send_backlog(id);
         drop(due);
@@ -273,7 +291,8 @@ impl Peer {
             .set_slots(&asked.name, asked.options.slots);
     }
 
-    /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked up.
+    /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked
+    /// up.
     async fn enter_stream(
         &self,
         asked: &SubscribeRequest,
@@ -293,6 +312,7 @@ impl Peer {
                 .list
                 .retain(|subscribed| subscribed.name != asked.name);
         }
+
         let seq = match from.map_err(|_| Problem::BackendError)? {
             Some(Start::Since(seq)) => Some(seq),
             _ => None,
@@ -333,6 +353,7 @@ impl Peer {
                 Err(_) => return self.refuse(Problem::BackendError, request),
             },
         };
+
         // The first subscription may not have been announced yet.
         self.realtime.barrier.wait().await;
         self.acknowledge_standing(request, standing);
@@ -395,12 +416,14 @@ impl Peer {
         {
             self.leave_topic(&topic);
         }
+
         let mut channels = self.channels.lock();
         let place = channels
             .list
             .iter()
             .position(|subscribed| subscribed.name == name);
         let left = place.map(|place| channels.list.swap_remove(place));
+
         // Drop the subscription outside the lock.
         drop(channels);
         drop(left);

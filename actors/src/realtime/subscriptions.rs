@@ -34,7 +34,8 @@ pub(super) struct Channels {
     held: Option<Box<HeldMessages>>,
     /// How many answers named a delivery that the connection did not hold.
     pub late_answers: u16,
-    /// How many replies to interventions are exempt from the rate: one for each that the connection was sent.
+    /// How many replies to interventions are exempt from the rate: one for each that the connection
+    /// was sent.
     pub free_replies: u16,
 }
 
@@ -99,11 +100,13 @@ pub(super) enum SubscribeStart {
 }
 
 impl Channels {
-    /// Holds a direct message while the peer may not know its sender yet. Returns the frames to write now.
+    /// Holds a direct message while the peer may not know its sender yet. Returns the frames to
+    /// write now.
     pub fn hold(&mut self, frame: &Bytes) -> Vec<Bytes> {
         if self.due == 0 {
             return vec![frame.clone()];
         }
+
         let held = self.held.get_or_insert_default();
         held.bytes += frame.len();
         held.frames.push(frame.clone());
@@ -118,8 +121,8 @@ impl Channels {
         self.held.take().map(|held| held.frames).unwrap_or_default()
     }
 
-    /// Returns `Some(with_metadata)` if a pattern matches the channel, unless the peer already receives its messages
-    /// through a direct subscription.
+    /// Returns `Some(with_metadata)` if a pattern matches the channel, unless the peer already
+    /// receives its messages through a direct subscription.
     pub fn wants(&self, channel: &str) -> Option<bool> {
         let mut wanted = None;
         for subscribed in &self.list {
@@ -133,6 +136,7 @@ impl Channels {
                 _ => {}
             }
         }
+
         wanted
     }
 
@@ -161,7 +165,8 @@ impl Channels {
             .find(|subscribed| subscribed.name == name)
     }
 
-    /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
+    /// Starts a subscription. Also returns the membership it replaces, for example when the group
+    /// changes.
     pub fn begin(
         &mut self,
         name: &SmolStr,
@@ -179,6 +184,7 @@ impl Channels {
                     Target::Pending,
                 ));
             }
+
             subscribed.generation = generation;
             let left = match &subscribed.target {
                 Target::Room(_) => std::mem::replace(&mut subscribed.target, Target::Pending),
@@ -186,13 +192,16 @@ impl Channels {
             };
             return Ok((SubscribeStart::New(generation), left));
         }
+
         if self.list.len() >= CHANNELS_MAX {
             return Err(Problem::ChannelLimitExceeded);
         }
+
         if self.list.is_empty() {
             // Most connections have one subscription.
             self.list.reserve_exact(1);
         }
+
         self.list.push(Subscribed {
             name: name.clone(),
             generation,
@@ -207,15 +216,16 @@ impl Channels {
             .filter(|subscribed| subscribed.generation == generation)
     }
 
-    /// Takes all subscriptions, which cancels those in progress. No frame is read after this, so none begins.
+    /// Takes all subscriptions, which cancels those in progress. No frame is read after this, so
+    /// none begins.
     pub fn end(&mut self) -> impl Sized + use<> {
         self.held = None;
         (std::mem::take(&mut self.list), self.listening.take())
     }
 }
 
-/// Holds back direct messages until the peer has been sent what must precede them. Dropping the guard releases the
-/// messages.
+/// Holds back direct messages until the peer has been sent what must precede them. Dropping the
+/// guard releases the messages.
 pub(super) struct Due(Arc<Peer>);
 
 impl Due {

@@ -90,8 +90,8 @@ impl Meter {
         })
     }
 
-    /// Splits a name into its channel and the options after a question mark. Where that part cannot be read, it belongs
-    /// to the channel's name, unless options have a meaning there.
+    /// Splits a name into its channel and the options after a question mark. Where that part cannot
+    /// be read, it belongs to the channel's name, unless options have a meaning there.
     pub fn resolve<'a>(&self, name: &'a str) -> Result<(&'a str, SubscribeOptions), Problem> {
         match split_options(name) {
             Some((channel, options))
@@ -213,6 +213,7 @@ impl Meters {
                 meter.is_bound.store(app.is_bound, Ordering::Release);
             }
         }
+
         meter
     }
 
@@ -241,6 +242,7 @@ impl Meters {
             });
             meters.keys().copied().collect()
         };
+
         let month = self.context.environment.now().month().0;
         for app in apps {
             let meter = self.of(app);
@@ -251,6 +253,7 @@ impl Meters {
                 self.write_usage(app, connections).await?;
             }
         }
+
         Ok(())
     }
 

@@ -1,11 +1,13 @@
-//! Evaluates the alert rules every few seconds, and notifies subscribers when a condition begins, worsens or ends.
+//! Evaluates the alert rules every few seconds, and notifies subscribers when a condition begins,
+//! worsens or ends.
 //!
-//! One node, the first that is not draining, sends the alerts derived from figures. When that role moves, conditions
-//! that still hold are announced again. Each node reports what only it knows: agents that left it, and its own health.
-//! The alerts on queues and quotas come from `actors/src/admin/backlog.rs`, which can ask all nodes for their workers.
+//! One node, the first that is not draining, sends the alerts derived from figures. When that role
+//! moves, conditions that still hold are announced again. Each node reports what only it knows:
+//! agents that left it, and its own health. The alerts on queues and quotas come from
+//! `actors/src/admin/backlog.rs`, which can ask all nodes for their workers.
 //!
-//! A round examines a bounded number of agents and the next continues after them, so every agent is examined and a
-//! large fleet does not lengthen a round.
+//! A round examines a bounded number of agents and the next continues after them, so every agent is
+//! examined and a large fleet does not lengthen a round.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -49,7 +51,8 @@ struct AlertState {
     disputes: HashMap<AgentId, Vec<PaymentChannelId>>,
     /// Agents that went offline and are not checked yet; bounded by `conditions_max`.
     gone: BTreeSet<AgentId>,
-    /// Cursors of the three scans: agents with an offline alert, with recent figures, and with open tasks.
+    /// Cursors of the three scans: agents with an offline alert, with recent figures, and with open
+    /// tasks.
     left_after: Option<AgentId>,
     window_after: Option<AgentId>,
     open_after: Option<AgentId>,
@@ -135,7 +138,8 @@ impl Alerts {
         self.note_other(&Subject::Node, Kind::DiskFull, severity);
     }
 
-    /// Takes the number of damaged rows that this node has found. The alert lasts until the node stops.
+    /// Takes the number of damaged rows that this node has found. The alert lasts until the node
+    /// stops.
     pub fn note_damaged_rows(&self, rows: u64) {
         self.note_other(
             &Subject::Node,
@@ -155,17 +159,20 @@ impl Alerts {
         } else {
             Vec::new()
         };
+
         let mut state = self.told.lock();
         let is_dropping = dropped > std::mem::replace(&mut state.dropped, dropped);
         if store_failures > std::mem::replace(&mut state.store_failures, store_failures) {
             state.failing_until_ms = now_ms + FAILING_MS;
         }
+
         let is_failing = now_ms < state.failing_until_ms;
         let has_no_host = !state
             .without_host
             .update(waiting, now_ms, self.settings.no_worker_ms)
             .is_empty();
         drop(state);
+
         for (kind, holds, severity) in [
             (Kind::FiguresDropped, is_dropping, Severity::Critical),
             (Kind::StoreFailing, is_failing, Severity::Critical),
@@ -189,11 +196,13 @@ impl Alerts {
                 .collect();
             alerts::next_part(&all, &mut told.left_after, self.settings.agents_per_round)
         };
+
         for agent in left {
             if self.online.contains(agent) || self.in_progress(agent).await? == 0 {
                 self.note(agent, Kind::OfflineWithTasks, None).await;
             }
         }
+
         self.look_at_gone().await?;
         if self.presence.is_first_of_nodes() {
             self.look_at_disputes().await?;
@@ -212,6 +221,7 @@ impl Alerts {
                 disputes.entry(agent).or_default().push(channel);
             }
         }
+
         let before = std::mem::replace(&mut self.told.lock().disputes, disputes.clone());
         let active = self.told.lock().book.agents(Kind::PaymentDispute);
         for agent in active {
@@ -219,8 +229,10 @@ impl Alerts {
                 self.note(agent, Kind::PaymentDispute, None).await;
             }
         }
+
         for (agent, channels) in disputes {
-            // Forgetting the active alert raises it again, so that a further dispute is not hidden by the first.
+            // Forgetting the active alert raises it again, so that a further dispute is not hidden
+            // by the first.
             if before
                 .get(&agent)
                 .is_some_and(|known| channels.iter().any(|id| known.binary_search(id).is_err()))
@@ -231,9 +243,11 @@ impl Alerts {
                     .book
                     .note(condition, None, self.settings.conditions_max);
             }
+
             self.note(agent, Kind::PaymentDispute, Some(Severity::Error))
                 .await;
         }
+
         Ok(())
     }
 
@@ -270,6 +284,7 @@ impl Alerts {
             .last()
             .filter(|_| window.len() >= AGENTS_MAX)
             .map(|(agent, _)| *agent);
+
         let window: HashMap<AgentId, Figures> = window.into_iter().collect();
         // Leave the alerts of agents outside this page unchanged.
         let told = |kind| {
@@ -280,6 +295,7 @@ impl Alerts {
                 .into_iter()
                 .filter(move |agent| is_between(*agent, after, upto))
         };
+
         let agents: BTreeSet<AgentId> = window
             .keys()
             .copied()
@@ -295,15 +311,18 @@ impl Alerts {
             let severity = alerts::failure_rate(&of(&agent), &self.settings, before);
             self.note(agent, Kind::FailureRate, severity).await;
         }
+
         let agents: BTreeSet<AgentId> = window
             .keys()
             .copied()
             .chain(told(Kind::DeadLetters))
             .collect();
+
         for agent in agents {
             self.note(agent, Kind::DeadLetters, alerts::dead_letters(&of(&agent)))
                 .await;
         }
+
         self.told.lock().window_after = upto;
         self.look_at_open().await
     }
@@ -321,8 +340,10 @@ impl Alerts {
             .last()
             .filter(|_| days.len() >= AGENTS_MAX)
             .map(|(agent, _)| *agent);
+
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
+
         // An agent with minute figures also has day figures, so this covers the same page.
         let recent = figures
             .figures_by_agent(Interval::Minute, since, after, AGENTS_MAX)
@@ -332,6 +353,7 @@ impl Alerts {
             let ended = days.tasks_completed + days.tasks_failed + days.tasks_cancelled;
             days.tasks_created.saturating_sub(ended) >= self.settings.stalled_open_min
         };
+
         let told = self.told.lock().book.agents(Kind::Stalled);
         let told = told
             .into_iter()
@@ -342,6 +364,7 @@ impl Alerts {
             .map(|(agent, _)| agent)
             .chain(told)
             .collect();
+
         let mut ended = after;
         for agent in alerts::next_part(&candidates, &mut ended, self.settings.agents_per_round) {
             let recent = recent.get(&agent).copied().unwrap_or_default();
@@ -353,6 +376,7 @@ impl Alerts {
             let severity = alerts::stalled(open, recent.tasks_completed, &self.settings, before);
             self.note(agent, Kind::Stalled, severity).await;
         }
+
         // Continue within this page, then with the next, then start over.
         self.told.lock().open_after = ended.or(upto);
         Ok(())
@@ -383,12 +407,14 @@ impl Alerts {
             });
             part
         };
+
         for agent in part {
             if self.in_progress(agent).await? > 0 && !self.online.contains(agent) {
                 self.note(agent, Kind::OfflineWithTasks, Some(Severity::Warning))
                     .await;
             }
         }
+
         Ok(())
     }
 
@@ -397,6 +423,7 @@ impl Alerts {
         let Some(alert) = self.change(&Subject::Agent(agent), kind, now) else {
             return;
         };
+
         self.publish(AnalyticsScope::Agent(Some(agent)), alert.clone());
         match self.context.store.agent(agent).await {
             Ok(agent) if agent.owner.is_some() => {
@@ -409,21 +436,25 @@ impl Alerts {
         }
     }
 
-    /// Like [`Self::note`] for a node, an owner or a queue. The operator may have to act, so it is logged too.
+    /// Like [`Self::note`] for a node, an owner or a queue. The operator may have to act, so it is
+    /// logged too.
     fn note_other(&self, subject: &Subject, kind: Kind, now: Option<Severity>) {
         let Some(alert) = self.change(subject, kind, now) else {
             return;
         };
+
         let user = subject.user().map(tracing::field::display);
         if now.is_some() {
             tracing::warn!(alert = kind.as_str(), user, "{}", kind.message());
         } else {
             tracing::info!(alert = kind.as_str(), user, "an alert has cleared");
         }
+
         match (subject.user(), subject.queue()) {
             (Some(user), _) => self.publish(AnalyticsScope::User(Some(user)), alert),
             (None, None) => self.publish(AnalyticsScope::Global, alert),
-            // Any agent may join the global topic, and is not to learn the capabilities of others' tasks.
+            // Any agent may join the global topic, and is not to learn the capabilities of others'
+            // tasks.
             (None, Some(_)) => {}
         }
     }
@@ -439,6 +470,7 @@ impl Alerts {
             Change::Raised(severity) => (severity, kind.message().to_owned()),
             Change::Cleared => (Severity::Info, format!("Over: {}", kind.message())),
         };
+
         let at = self.context.environment.now();
         let mut alert = json!({
             "id": MessageId::new(at, self.context.environment.id_entropy()),
@@ -448,6 +480,7 @@ impl Alerts {
             "agent_id": subject.agent(),
             "at": at,
         });
+
         if let Some(queue) = subject.queue() {
             alert["capability"] = json!(queue.capability);
             alert["version"] = json!(queue.version);

@@ -1,7 +1,8 @@
 //! Counts figures in memory and flushes them to their store every second, so counting never waits.
 //!
-//! A node flushes before it reads; other nodes' counts are up to a second behind, and a killed node loses that second.
-//! While the store is unavailable, counts accumulate up to a bound and the excess is reported as dropped.
+//! A node flushes before it reads; other nodes' counts are up to a second behind, and a killed node
+//! loses that second. While the store is unavailable, counts accumulate up to a bound and the
+//! excess is reported as dropped.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -119,6 +120,7 @@ impl Analytics {
         if taken.is_empty() {
             return Ok(());
         }
+
         let entries = taken
             .iter()
             .map(|((agent, capability, minute), figures)| Entry {
@@ -134,6 +136,7 @@ impl Analytics {
                 self.add(&mut pending, key, &figures);
             }
         }
+
         done
     }
 
@@ -158,6 +161,7 @@ impl Analytics {
         };
         let mut agents = Vec::new();
         let mut after = None;
+
         loop {
             let request = PageRequest {
                 limit: AGENTS_AT_ONCE,

@@ -1,7 +1,9 @@
-//! `global_stats`: cluster totals, sent on `analytics:global` at the join and every few seconds after.
+//! `global_stats`: cluster totals, sent on `analytics:global` at the join and every few seconds
+//! after.
 //!
-//! `system_load` is the one-minute load average per processor, averaged over the nodes. `total_tasks`, all tasks ever
-//! created, comes from the figures, because counting rows gets slower as the store grows.
+//! `system_load` is the one-minute load average per processor, averaged over the nodes.
+//! `total_tasks`, all tasks ever created, comes from the figures, because counting rows gets slower
+//! as the store grows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -79,6 +81,7 @@ impl GlobalStats {
         {
             return Ok(stats.clone());
         }
+
         self.analytics.flush().await?;
         let ever = Timestamp::from_unix_ms(0);
         let query = Query {
@@ -120,6 +123,7 @@ impl GlobalStats {
                 self.share().await.map(drop)
             };
         }
+
         let stats = self.now().await?;
         let outlets: Vec<Arc<Outlet>> = self.watchers.lock().values().cloned().collect();
         for outlet in outlets {

@@ -21,6 +21,7 @@ impl Rules {
     pub async fn set(&self, owner: UserId, name: String, rule: Rule) -> Result<RuleView, Refusal> {
         rule::check_name(&name)?;
         let rule = rule.checked()?;
+
         // An older node would ignore the rule, or fail to read it.
         let feature = if rule.limits_open() {
             Feature::Cleanups
@@ -28,8 +29,10 @@ impl Rules {
             Feature::StepRecords
         };
         self.context.upgrades.require(feature).await?;
+
         let stored = self.context.store.rules(owner).await?.remove(&name);
         rule.check_zone(stored.as_ref())?;
+
         // Programs declare their rules at every start, and a change makes all nodes repeat a batch.
         if stored.as_ref() != Some(&rule) {
             self.change_rule(owner, name.clone(), Some(rule.clone()))
@@ -114,6 +117,7 @@ impl Rules {
                 rules";
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
+
         self.queues.sweep_soon();
         Ok(changed?)
     }

@@ -1,5 +1,5 @@
-//! Marks the work that no client waits for. Its store calls run one at a time, so that an idle node needs few
-//! connections.
+//! Marks the work that no client waits for. Its store calls run one at a time, so that an idle node
+//! needs few connections.
 
 tokio::task_local! {
     static BACKGROUND: ();

@@ -1,4 +1,5 @@
-//! A bounded map that evicts its least recently used entry. It reads no clock: a value that ages holds its own time.
+//! A bounded map that evicts its least recently used entry. It reads no clock: a value that ages
+//! holds its own time.
 
 use std::borrow::Borrow;
 use std::hash::{Hash, RandomState};

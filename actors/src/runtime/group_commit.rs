@@ -1,7 +1,9 @@
-//! Group commit: the writes that wait share one transaction, and the next batch accumulates while it runs.
+//! Group commit: the writes that wait share one transaction, and the next batch accumulates while
+//! it runs.
 //!
-//! A service passes its transaction to [`start`]. The stores' engines take their batches from a [`queue`] themselves,
-//! because SQLite has a thread of its own and PostgreSQL runs several transactions at once.
+//! A service passes its transaction to [`start`]. The stores' engines take their batches from a
+//! [`queue`] themselves, because SQLite has a thread of its own and PostgreSQL runs several
+//! transactions at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -21,7 +23,8 @@ use crate::ports::store::Urgency;
 /// How long writes that nobody awaits may be delayed to share a commit.
 pub const LINGER: Duration = Duration::from_millis(5);
 
-/// The least time from one batch to the next, if that has no urgent write. Timers round it up by half a millisecond.
+/// The least time from one batch to the next, if that has no urgent write. Timers round it up by
+/// half a millisecond.
 const PACE: Duration = Duration::from_millis(3);
 
 /// What a write takes of a batch.
@@ -30,7 +33,8 @@ pub struct Weight {
     pub rows: usize,
     pub bytes: usize,
     pub urgency: Urgency,
-    /// Apps are served round-robin, so that one app's backlog does not delay the others. An app's writes stay in order.
+    /// Apps are served round-robin, so that one app's backlog does not delay the others. An app's
+    /// writes stay in order.
     pub app: Option<AppId>,
 }
 
@@ -102,6 +106,7 @@ pub fn queue<T>(bounds: Bounds) -> (Queue<T>, Batches<T>) {
             .div_ceil(2)
             .clamp(1, Semaphore::MAX_PERMITS),
     );
+
     let urgent = Arc::<Notify>::default();
     let queue = Queue {
         sender: Mutex::new(Some(sender)),
@@ -194,13 +199,15 @@ impl<T> Batches<T> {
             Urgency::Urgent => None,
         };
         if let Some(wait) = wait {
-            // Further writes do not wake the committer meanwhile, which would cost more than storing them.
+            // Further writes do not wake the committer meanwhile, which would cost more than
+            // storing them.
             tokio::select! {
                 () = wait => {}
                 () = self.urgent.notified() => {}
             }
             self.take_queued();
         }
+
         let mut has_paced = false;
         let mut batch = Vec::new();
         let Bounds {
@@ -208,12 +215,14 @@ impl<T> Batches<T> {
             bytes_max: mut bytes_left,
             ..
         } = self.bounds;
+
         let mut is_full = false;
         for _ in 0..self.round_robin.len() {
             let next = self.round_robin.pop_front_if(|_| !is_full);
             let Some((app, mut writes)) = next.and_then(|app| self.taken.remove_entry(&app)) else {
                 break;
             };
+
             let mut refused = Vec::new();
             while let Some((write, weight)) = writes.pop_front_if(|_| !is_full) {
                 if !may_join(&write) {
@@ -226,6 +235,7 @@ impl<T> Batches<T> {
                 bytes_left = bytes_left.saturating_sub(weight.bytes);
                 is_full = rows_left == 0 || bytes_left == 0;
             }
+
             refused
                 .into_iter()
                 .rev()
@@ -235,6 +245,7 @@ impl<T> Batches<T> {
                 self.round_robin.push_back(app);
             }
         }
+
         self.count -= batch.len();
         if has_paced {
             self.paced_until = Some(sleep(PACE).deadline());
@@ -270,6 +281,7 @@ impl<T> Batches<T> {
                 return Urgency::Urgent;
             }
         }
+
         if (1..self.receiver.max_capacity()).contains(&self.count) {
             highest
         } else {
@@ -338,6 +350,7 @@ mod tests {
                 1,
             )
             .await;
+
         let mut next = Box::pin(batches.next(|_| true));
         assert_eq!(next.as_mut().now_or_never(), None);
         queue.submit(Weight::row(1), 2).await;
@@ -354,6 +367,7 @@ mod tests {
         queue.submit(paced, 1).await;
         assert_eq!(batches.next(|_| true).now_or_never(), Some(vec![1]));
         queue.submit(paced, 2).await;
+
         let later = async {
             sleep(PACE / 3).await;
             queue.submit(paced, 3).await;

@@ -1,5 +1,5 @@
-//! A bounded queue in front of an actor. The actor takes all pending items at once, so a burst costs one mailbox
-//! message and its output can be batched.
+//! A bounded queue in front of an actor. The actor takes all pending items at once, so a burst
+//! costs one mailbox message and its output can be batched.
 
 use parking_lot::Mutex;
 use ractor::{ActorRef, Message};
@@ -89,8 +89,8 @@ impl<T> Inbox<T> {
         self.push_within(item, self.items_max, Inner::claim)
     }
 
-    /// Takes over the duty to get the pending items handled, unless there are none or another task has that duty. A
-    /// caller that gets `true` must call [`Self::take`] or [`Self::hand_over`].
+    /// Takes over the duty to get the pending items handled, unless there are none or another task
+    /// has that duty. A caller that gets `true` must call [`Self::take`] or [`Self::hand_over`].
     pub fn claim(&self) -> bool {
         self.inner.lock().claim()
     }
@@ -184,7 +184,8 @@ impl<T> Inner<T> {
             && !self.items.is_empty()
             && let Some(actor) = &self.actor
         {
-            // A stopped actor is restarted or has its inbox closed, so losing this wake-up is harmless.
+            // A stopped actor is restarted or has its inbox closed, so losing this wake-up is
+            // harmless.
             let _gone = actor.send_message(Wake::Work);
             self.woken = true;
         }

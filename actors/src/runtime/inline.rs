@@ -1,8 +1,8 @@
 //! Lets the sender of a message do its receiver's work, once it has finished its own.
 //!
-//! Waking an actor costs a mailbox message, a task switch and often another thread, all with cold caches. Code that feeds
-//! many actors opens a [`scope`]; actors that are fed within it run at its end, on the same thread. By then they have all
-//! that it had for them, and it holds no lock.
+//! Waking an actor costs a mailbox message, a task switch and often another thread, all with cold
+//! caches. Code that feeds many actors opens a [`scope`]; actors that are fed within it run at its
+//! end, on the same thread. By then they have all that it had for them, and it holds no lock.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -21,17 +21,20 @@ thread_local! {
     static DUE: RefCell<Option<Vec<Arc<dyn Deferred>>>> = const { RefCell::new(None) };
 }
 
-/// Runs `feed`, and then the actors that it has fed. The caller must hold no lock that they may need.
+/// Runs `feed`, and then the actors that it has fed. The caller must hold no lock that they may
+/// need.
 pub fn scope<T>(feed: impl FnOnce() -> T) -> T {
     if is_open() {
         return feed();
     }
+
     DUE.set(Some(Vec::new()));
     // Nobody else wakes the deferred actors, so they must run even after a panic.
     let fed = catch_unwind(AssertUnwindSafe(feed));
     while let Some(due) = DUE.replace(Some(Vec::new())).filter(|due| !due.is_empty()) {
         batch::scope(|| due.into_iter().for_each(Deferred::run));
     }
+
     DUE.set(None);
     fed.unwrap_or_else(|panic| resume_unwind(panic))
 }

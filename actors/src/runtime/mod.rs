@@ -1,4 +1,5 @@
-//! Building blocks for actors: supervisors, bounded inboxes, replies, group commit, caches and rate limits.
+//! Building blocks for actors: supervisors, bounded inboxes, replies, group commit, caches and rate
+//! limits.
 
 pub mod background;
 pub mod cache;

@@ -14,7 +14,8 @@ impl<T: Clone> Replies<T> {
         Self(Mutex::default())
     }
 
-    /// Calls `send`, which returns how many replies to expect, and returns those that arrive in time.
+    /// Calls `send`, which returns how many replies to expect, and returns those that arrive in
+    /// time.
     pub async fn collect(
         &self,
         number: u64,

@@ -35,6 +35,7 @@ impl Pacer {
         {
             tokio::time::sleep(Duration::from_micros(pause_us)).await;
         }
+
         let began_us = self.environment.monotonic_us();
         let result = batch.await;
         let ended_us = self.environment.monotonic_us();

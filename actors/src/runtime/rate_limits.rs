@@ -1,5 +1,5 @@
-//! Token buckets by agent, credential or address. Refilled buckets are evicted, so the table holds only the keys that
-//! are being limited.
+//! Token buckets by agent, credential or address. Refilled buckets are evicted, so the table holds
+//! only the keys that are being limited.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -8,7 +8,8 @@ use muster_protocol::cluster::usage::rate_report_threshold;
 use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
 use parking_lot::Mutex;
 
-/// Buckets by key. They have the same rate, except for keys that are used with [`Buckets::take_at`].
+/// Buckets by key. They have the same rate, except for keys that are used with
+/// [`Buckets::take_at`].
 pub struct Buckets<K> {
     rate: Rate,
     table: Mutex<Table<K>>,
@@ -52,7 +53,8 @@ impl<K: Eq + Hash> Table<K> {
             .or_insert_with(|| Bucket::new(rate, now_ms))
     }
 
-    /// Starts a key's bucket anew if it has another rate, as when another node's report has made it.
+    /// Starts a key's bucket anew if it has another rate, as when another node's report has made
+    /// it.
     fn bucket_at(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
         let bucket = self.bucket(key, rate, now_ms);
         if bucket.rate != rate {
@@ -114,7 +116,8 @@ impl<K: Eq + Hash> Buckets<K> {
         bucket.tokens.charge(bucket.rate, tokens, now_ms);
     }
 
-    /// Takes the unreported usage of up to `most` keys that reach the report threshold for a cluster of `nodes`.
+    /// Takes the unreported usage of up to `most` keys that reach the report threshold for a
+    /// cluster of `nodes`.
     #[must_use]
     pub fn untold(&self, nodes: usize, most: usize) -> Vec<(K, u32)>
     where
@@ -178,12 +181,14 @@ mod tests {
                 }
             }
         }
+
         let allowed = 100 * u32::try_from(seconds).unwrap();
         // Each node begins with a burst, and hears of the others after a second.
         assert!(
             taken >= allowed / 2 && taken <= allowed + 3 * 200 + 3 * 100,
             "{taken} of {allowed}"
         );
+
         nodes[0].take(8, 0).unwrap();
         assert!(
             nodes[0].untold(3, 10).iter().all(|(key, _)| *key != 8),
@@ -201,9 +206,11 @@ mod tests {
         assert!(buckets.take(1, 0).is_ok() && buckets.take(1, 0).is_ok());
         assert_eq!(buckets.take(1, 0), Err(1_000));
         assert_eq!((buckets.remaining(&1, 0), buckets.remaining(&2, 0)), (0, 2));
+
         for key in 10..5_000_u64 {
             buckets.take(key, key * 10_000).unwrap();
         }
+
         assert!(
             buckets.len() <= SWEEP_MIN + 1,
             "all but the newest were full again by then"

@@ -1,5 +1,5 @@
-//! Replies that are sent on every path. One that is dropped, as when its actor crashes or the node stops, sends an error.
-//! The operation may have happened all the same.
+//! Replies that are sent on every path. One that is dropped, as when its actor crashes or the node
+//! stops, sends an error. The operation may have happened all the same.
 
 use std::sync::Arc;
 

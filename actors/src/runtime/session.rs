@@ -1,10 +1,11 @@
-//! Records that several parties change (negotiations, payment channels, teams): one actor for each record in
-//! use on this node.
+//! Records that several parties change (negotiations, payment channels, teams): one actor for each
+//! record in use on this node.
 //!
-//! The actor passes commands one at a time to a pure function ([`Rules::decide`]) and commits the result before
-//! publishing it. Several nodes may run an actor for the same record: writes are compare-and-set, and the loser
-//! ([`StoreError::Conflict`]) reads again and decides again. So no node owns a record and nothing moves when one fails.
-//! Streams have owners because they cannot afford a read per chunk.
+//! The actor passes commands one at a time to a pure function ([`Rules::decide`]) and commits the
+//! result before publishing it. Several nodes may run an actor for the same record: writes are
+//! compare-and-set, and the loser ([`StoreError::Conflict`]) reads again and decides again. So no
+//! node owns a record and nothing moves when one fails. Streams have owners because they cannot
+//! afford a read per chunk.
 
 mod actor;
 
@@ -170,8 +171,8 @@ impl<R: Rules> Sessions<R> {
     /// Runs a command on a record, starting its actor if needed.
     ///
     /// # Errors
-    /// Rejected by the rules; `not_found`; `overloaded` if the inbox is full or too many actors are live; the store is
-    /// unavailable.
+    /// Rejected by the rules; `not_found`; `overloaded` if the inbox is full or too many actors are
+    /// live; the store is unavailable.
     pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
         let (reply, answer) = Reply::channel();
         let mut asked = PendingCommand {
@@ -179,12 +180,14 @@ impl<R: Rules> Sessions<R> {
             reply,
             span: Span::current(),
         };
+
         loop {
             let (inbox, is_new) = self.inbox(id)?;
             let pushed = inbox.push(asked);
             if is_new {
                 self.start(id, &inbox).await?;
             }
+
             match pushed {
                 Ok(()) => break,
                 Err(Refused::Full(_)) => return Err(ErrorCode::Overloaded.into()),
@@ -192,6 +195,7 @@ impl<R: Rules> Sessions<R> {
                 Err(Refused::Closed(back)) => asked = back,
             }
         }
+
         answer.await
     }
 
@@ -199,12 +203,14 @@ impl<R: Rules> Sessions<R> {
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let now = self.0.environment.now();
         let due = self.0.rules.due(now, DUE_AT_ONCE).await?;
+
         // Run concurrently, so that they share transactions.
         let mut asking = tokio::task::JoinSet::new();
         for id in due {
             if asking.len() >= SWEPT_AT_ONCE {
                 let _one_is_done = asking.join_next().await;
             }
+
             let sessions = Self(self.0.clone());
             asking.spawn(async move {
                 static FAILURES: FailureLog = FailureLog::new("due deadlines");
@@ -218,6 +224,7 @@ impl<R: Rules> Sessions<R> {
                 }));
             });
         }
+
         while asking.join_next().await.is_some() {}
         Ok(())
     }
@@ -242,6 +249,7 @@ impl<R: Rules> Sessions<R> {
             id,
             inbox: inbox.clone(),
         };
+
         let supervisor = self
             .0
             .dynamic_supervisor
@@ -259,7 +267,8 @@ impl<R: Rules> Sessions<R> {
     }
 }
 
-/// The actor's registry entry. Dropped when the actor stops or crashes, which fails the pending commands.
+/// The actor's registry entry. Dropped when the actor stops or crashes, which fails the pending
+/// commands.
 struct RegistryGuard<R: Rules> {
     registry: Arc<Registry<R>>,
     id: R::Id,

@@ -1,10 +1,11 @@
 //! Divides a capacity among its holders, so that none can use it up.
 //!
-//! A holder may have as much as remains free. One alone thus gets half, and there is always room for the next. Since
-//! anybody can appear as many strangers, all ownerless agents together count on half of the capacity, and all anonymous
-//! clients on a quarter.
+//! A holder may have as much as remains free. One alone thus gets half, and there is always room
+//! for the next. Since anybody can appear as many strangers, all ownerless agents together count on
+//! half of the capacity, and all anonymous clients on a quarter.
 //!
-//! An end user is a *member* of their app's owner. A member uses the owner's share, and gets only a part of it.
+//! An end user is a *member* of their app's owner. A member uses the owner's share, and gets only a
+//! part of it.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -72,7 +73,8 @@ struct Pool<K> {
 struct Usage<K> {
     by_holder: HashMap<K, usize>,
     by_rank: [usize; 3],
-    /// Only the first in a holder's line watches for room, which keeps their order and a release cheap.
+    /// Only the first in a holder's line watches for room, which keeps their order and a release
+    /// cheap.
     lines: HashMap<K, Arc<Line>>,
 }
 
@@ -109,6 +111,7 @@ impl<K: Holder> Pool<K> {
         if !self.fits_member(usage, holder, amount) {
             return false;
         }
+
         let own = usage
             .by_holder
             .get(&holder.group().unwrap_or(holder))
@@ -123,6 +126,7 @@ impl<K: Holder> Pool<K> {
                 own + amount <= free.min((self.capacity >> holder.rank()).saturating_sub(of_rank))
             }
         };
+
         if fits {
             hold(usage, holder, amount);
         }
@@ -220,12 +224,14 @@ impl<K: Holder> Shares<K> {
             }
             InLine::join(&self.0, &mut usage, holder)
         };
+
         // Boxed, since few calls wait and each caller's future would carry this.
         Box::pin(self.wait(line, amount)).await
     }
 
-    /// Like [`Self::take`], but gives up once the holder's line has stood still for `timeout`. A deadline for the whole
-    /// wait would refuse the end of a burst on a slow machine, though all before it passed.
+    /// Like [`Self::take`], but gives up once the holder's line has stood still for `timeout`. A
+    /// deadline for the whole wait would refuse the end of a burst on a slow machine, though all
+    /// before it passed.
     pub async fn take_unless_stuck(
         &self,
         holder: K,
@@ -239,6 +245,7 @@ impl<K: Holder> Shares<K> {
                 .filter_map(|holder| usage.lines.get(&holder));
             lines.map(|line| line.served.load(Ordering::Relaxed)).sum()
         };
+
         let mut taking = pin!(self.take(holder, amount));
         loop {
             let before = served();
@@ -250,7 +257,8 @@ impl<K: Holder> Shares<K> {
         }
     }
 
-    /// A member first waits for room in their own part, and only then joins their group's line, which they so never block.
+    /// A member first waits for room in their own part, and only then joins their group's line,
+    /// which they so never block.
     async fn wait(&self, line: InLine<'_, K>, amount: usize) -> Share<K> {
         let holder = line.1;
         let _first = line.until_first().await;
@@ -260,6 +268,7 @@ impl<K: Holder> Shares<K> {
                 .await;
             of_group = Some(InLine::join(&self.0, &mut self.0.usage.lock(), group));
         }
+
         let _first_of_group = match &of_group {
             Some(line) => line.until_first().await,
             None => None,
@@ -267,6 +276,7 @@ impl<K: Holder> Shares<K> {
         let share = self
             .until(|usage| self.take_in(usage, holder, amount))
             .await;
+
         for line in of_group
             .iter()
             .chain([&line])
@@ -274,6 +284,7 @@ impl<K: Holder> Shares<K> {
         {
             line.served.fetch_add(1, Ordering::Relaxed);
         }
+
         share
     }
 
@@ -306,10 +317,12 @@ impl<K: Holder> Share<K> {
         if !fits {
             hold(&mut usage, self.holder, amount.min(self.amount));
         }
+
         drop(usage);
         if amount < self.amount {
             self.pool.released.notify_waiters();
         }
+
         let is_done = fits || amount <= self.amount;
         self.amount = if is_done { amount } else { self.amount };
         is_done
@@ -365,6 +378,7 @@ mod tests {
             strangers.extend(fill(&shares, Tenant::Anonymous([10, 0, 0, n].into())));
             strangers.extend(fill(&shares, Tenant::Ownerless([10, 0, 0, n].into())));
         }
+
         assert_eq!(
             (strangers.len(), fill(&shares, user(2)).len()),
             (64 + 128, 32)
@@ -412,10 +426,12 @@ mod tests {
                 .take_unless_stuck(end_user, 1, Duration::from_secs(30))
                 .await
                 .unwrap();
+
             let at = began.elapsed().as_secs();
             tokio::time::sleep(Duration::from_secs(20)).await;
             at
         };
+
         assert_eq!(
             join_all([1, 1, 1, 2, 3].map(&served_at)).await,
             [0, 60, 80, 20, 40]
@@ -432,6 +448,7 @@ mod tests {
         let mut small = Box::pin(shares.take(tenant, 1));
         assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
         assert!(held.resize(4));
+
         let both = (large.await, small.await);
         assert!(!held.resize(5));
         drop((held, both));

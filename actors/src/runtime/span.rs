@@ -1,7 +1,8 @@
 //! The spans of requests, sockets and tasks, which put an id on each of their log lines.
 //!
-//! A span is only that id, and the log's writer reads it when there is a line. The spans of `tracing` are registered and
-//! formatted whether or not anything is logged, which adds about a tenth to the CPU of a chunk or a heartbeat.
+//! A span is only that id, and the log's writer reads it when there is a line. The spans of
+//! `tracing` are registered and formatted whether or not anything is logged, which adds about a
+//! tenth to the CPU of a chunk or a heartbeat.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::trace_parent::TraceParent;

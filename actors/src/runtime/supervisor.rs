@@ -1,6 +1,6 @@
-//! The root supervisor of a node restarts crashed children. One that crashes too often stops the supervisor and the
-//! node, so that the process manager notices and restarts it. Below it, a [`DynamicSupervisor`] contains the crashes of
-//! its own children.
+//! The root supervisor of a node restarts crashed children. One that crashes too often stops the
+//! supervisor and the node, so that the process manager notices and restarts it. Below it, a
+//! [`DynamicSupervisor`] contains the crashes of its own children.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -79,6 +79,7 @@ impl Actor for Supervisor {
                 },
             );
         }
+
         Ok(children)
     }
 
@@ -94,6 +95,7 @@ impl Actor for Supervisor {
         let Some(mut child) = children.remove(&cell.get_id()) else {
             return Ok(());
         };
+
         tracing::error!(actor = child.spec.name, %error, "actor crashed; starting it again");
         self.metrics
             .crashes
@@ -111,13 +113,15 @@ impl Actor for Supervisor {
             )
             .into());
         }
+
         let cell = (child.spec.start)(myself.get_cell()).await?;
         children.insert(cell.get_id(), child);
         Ok(())
     }
 }
 
-/// Supervises actors of one kind without restarting them: a crashed one is started again on its next use.
+/// Supervises actors of one kind without restarting them: a crashed one is started again on its
+/// next use.
 pub struct DynamicSupervisor(Arc<DynamicSupervisorState>);
 
 struct DynamicSupervisorState {
@@ -130,7 +134,8 @@ struct DynamicSupervisorState {
 }
 
 impl DynamicSupervisor {
-    /// Does not start the actor; see [`Self::child`]. `kind` labels the children in logs and metrics.
+    /// Does not start the actor; see [`Self::child`]. `kind` labels the children in logs and
+    /// metrics.
     #[must_use]
     pub fn new(name: &'static str, kind: &'static str, metrics: Arc<Metrics>) -> Self {
         Self(Arc::new(DynamicSupervisorState {

@@ -1,4 +1,5 @@
-//! Actors that only drain an inbox. Their state outlives them, so a crash loses only the current batch.
+//! Actors that only drain an inbox. Their state outlives them, so a crash loses only the current
+//! batch.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

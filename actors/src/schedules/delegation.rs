@@ -1,4 +1,5 @@
-//! Lets a worker schedule and post for the end user and the conversation of its task, without the client's key.
+//! Lets a worker schedule and post for the end user and the conversation of its task, without the
+//! client's key.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -42,6 +43,7 @@ impl Delegation {
                 message,
             ));
         }
+
         if request.external_client.is_some()
             && request.external_client != self.owner.external_client
         {
@@ -52,6 +54,7 @@ impl Delegation {
                  `external_client`",
             ));
         }
+
         request
             .external_client
             .clone_from(&self.owner.external_client);
@@ -61,7 +64,8 @@ impl Delegation {
 }
 
 impl Schedules {
-    /// The chain that a post of this task begins or extends, if that follows from a task with a budget.
+    /// The chain that a post of this task begins or extends, if that follows from a task with a
+    /// budget.
     pub async fn post_chain(&self, id: TaskId) -> Result<Option<PostChain>, Refusal> {
         let store = &self.context.store;
         let task = store.task_without_input(id).await?;
@@ -80,9 +84,11 @@ impl Schedules {
             };
             return chain.extended(&used).map(Some);
         }
+
         let Some(origin) = budget_root else {
             return Ok(None);
         };
+
         let task = store.task_without_input(origin).await?;
         Ok(task
             .budget()
@@ -99,6 +105,7 @@ impl Schedules {
              submitted its root task";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
+
         let conversation = match root.turn_of() {
             Some(id) => {
                 let deleted = || {
@@ -117,6 +124,7 @@ impl Schedules {
             }
             None => None,
         };
+
         let owner = ConversationOwner {
             client: client.id,
             external_client: root.external_client,

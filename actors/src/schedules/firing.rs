@@ -27,7 +27,8 @@ const FIRED_AT_ONCE: usize = 16;
 const SWEEP_MS_MAX: u64 = 1_000;
 /// A run by hand reads its schedule again if that has changed meanwhile.
 const TRIES_BY_HAND: usize = 20;
-/// A declaration waits only briefly for an overdue run, which cannot start while its owner's queues are nearly full.
+/// A declaration waits only briefly for an overdue run, which cannot start while its owner's queues
+/// are nearly full.
 const TRIES_WHEN_OVERDUE: usize = 4;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
 
@@ -36,7 +37,8 @@ type Clients = HashMap<AgentId, Agent>;
 /// By owner: how many more tasks one batch may start.
 type Rooms = HashMap<[u8; 16], u64>;
 
-/// Whether a refusal is the node's own trouble. The time then stays due, and is not shown as refused.
+/// Whether a refusal is the node's own trouble. The time then stays due, and is not shown as
+/// refused.
 const fn is_passing(refusal: &Refusal) -> bool {
     refusal.code.retryable() && !matches!(refusal.code, ErrorCode::AgentUnavailable)
 }
@@ -44,12 +46,14 @@ const fn is_passing(refusal: &Refusal) -> bool {
 impl Schedules {
     /// Fires due schedules for about a second.
     ///
-    /// Each batch passes over the rest of its last client's schedules for that time, so clients take turns.
+    /// Each batch passes over the rest of its last client's schedules for that time, so clients
+    /// take turns.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let mut cursor = self.cursor.lock().await;
         let environment = &self.context.environment;
         let end_ms = environment.monotonic_ms() + SWEEP_MS_MAX;
         let mut pacer = Pacer::new(environment);
+
         // A round that the last sweep has begun has not seen all that is due.
         let mut may_be_more = cursor.is_some();
         while environment.monotonic_ms() < end_ms {
@@ -63,6 +67,7 @@ impl Schedules {
                 .map(|(place, _)| *place)
                 .filter(|_| due.len() == FIRED_AT_ONCE);
             *cursor = next;
+
             let schedules = due.into_iter().map(|(_, stored)| stored).collect();
             let has_fired = pacer.run(Box::pin(self.fire_due(schedules))).await?;
             may_be_more |= has_fired && next.is_some();
@@ -70,11 +75,13 @@ impl Schedules {
                 break;
             }
         }
+
         Ok(())
     }
 
-    /// Starts a debounced run that has reached its latest time, before its schedule is declared again. A sweep alone could
-    /// starve, because each declaration changes the version that the sweep has read.
+    /// Starts a debounced run that has reached its latest time, before its schedule is declared
+    /// again. A sweep alone could starve, because each declaration changes the version that the
+    /// sweep has read.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
         for _ in 0..TRIES_WHEN_OVERDUE {
             let Some(stored) = if_found(self.store().schedule(id).await)? else {
@@ -87,10 +94,12 @@ impl Schedules {
             }
             tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
         }
+
         Ok(())
     }
 
-    /// Returns whether it has fired any. A schedule stays due while its owner's queues are nearly full.
+    /// Returns whether it has fired any. A schedule stays due while its owner's queues are nearly
+    /// full.
     async fn fire_due(&self, due: Vec<StoredSchedule>) -> Result<bool, Refusal> {
         let mut clients = Clients::new();
         let mut rooms = Rooms::new();
@@ -108,9 +117,11 @@ impl Schedules {
                 }),
             }
         }
+
         if firings.is_empty() {
             return Ok(false);
         }
+
         match self.apply(firings.clone()).await {
             Ok(fired) => Ok(!fired.is_empty()),
             // One task that the store refuses, as for its price, fails the whole batch.
@@ -172,8 +183,10 @@ impl Schedules {
             {
                 return Ok(run);
             }
+
             tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
         }
+
         Err(Refusal::saying(
             ErrorCode::Overloaded,
             "the schedule could not be run because other requests kept changing it. Retry later",
@@ -207,6 +220,7 @@ impl Schedules {
                 Err(refusal) => Run::refused(due_at, &refusal),
             },
         };
+
         schedule.note(run, self.context.environment.now());
         Ok(Firing {
             schedule,
@@ -222,6 +236,7 @@ impl Schedules {
                 "the agent that created the schedule is suspended or banned",
             ));
         }
+
         let external_client = schedule.owner.external_client.clone();
         let request = TaskRequest {
             external_client,
@@ -258,6 +273,7 @@ impl Schedules {
         let Some(start) = start.filter(|_| !is_passing(&refusal)) else {
             return Err(refusal);
         };
+
         schedule.note(
             Run::refused(start.due_at(), &refusal),
             self.context.environment.now(),

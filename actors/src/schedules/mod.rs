@@ -3,15 +3,17 @@
 //! * `firing`: starts their tasks
 //! * `delegation`: what a worker may do for its task's end user and conversation
 //!
-//! One batch stores the tasks of due schedules, and advances each schedule whose version has not changed since it was
-//! read. Any node may therefore try, and exactly one succeeds. These batches are paced and alternate between clients.
-//! They leave a tenth of an owner's limit on open tasks free for requests.
+//! One batch stores the tasks of due schedules, and advances each schedule whose version has not
+//! changed since it was read. Any node may therefore try, and exactly one succeeds. These batches
+//! are paced and alternate between clients. They leave a tenth of an owner's limit on open tasks
+//! free for requests.
 //!
-//! Every declaration changes the version, which could keep a debounced schedule from ever firing. A declaration after the
-//! schedule's latest time therefore fires the schedule first.
+//! Every declaration changes the version, which could keep a debounced schedule from ever firing. A
+//! declaration after the schedule's latest time therefore fires the schedule first.
 //!
-//! An *instruction* is a turn's message that only workers and the backend see. `without_backend_fields` hides it from end
-//! users, and `Turn::from` hides it from protocol endpoints.
+//! An *instruction* is a turn's message that only workers and the backend see.
+//! `without_backend_fields` hides it from end users, and `Turn::from` hides it from protocol
+//! endpoints.
 
 pub mod delegation;
 mod firing;
@@ -47,7 +49,8 @@ pub struct Schedules {
     pub(crate) access: Arc<TaskAccess>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) factory: Arc<TaskFactory>,
-    /// Where the last sweep has stopped. A sweep holds it, since two at once would each take all spare room.
+    /// Where the last sweep has stopped. A sweep holds it, since two at once would each take all
+    /// spare room.
     pub(crate) cursor: Mutex<Option<DueCursor>>,
 }
 
@@ -81,6 +84,7 @@ impl Schedules {
         let warnings =
             request.reconcile(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
         let (definition, task) = request.read(tags.unwrap_or_default(), now, &context.limits)?;
+
         // A mistake in the terms would otherwise show only at the first run.
         QueueRecord::requested(&task, client.owner, now)
             .map_err(|refusal| refusal.below("task"))?;
@@ -94,6 +98,7 @@ impl Schedules {
             }
             _ => {}
         }
+
         let schedule = Schedule::new(owner, name, definition, now)?;
         // An older node would neither fire it nor erase it.
         context
@@ -104,10 +109,12 @@ impl Schedules {
                 Feature::StepRecords
             })
             .await?;
+
         if schedule.latest_at().is_some() {
             // An older node would postpone the run beyond that time.
             context.upgrades.require(Feature::Cleanups).await?;
         }
+
         match stored {
             // Programs declare their schedules at every start, also when their quota is used up.
             Some(stored) if stored.definition == schedule.definition => {
@@ -119,6 +126,7 @@ impl Schedules {
             Some(stored) if stored.is_overdue(now) => Box::pin(self.fire_overdue(id)).await?,
             _ => {}
         }
+
         context
             .quotas
             .admit(
@@ -126,6 +134,7 @@ impl Schedules {
                 RECORD_BYTES + schedule.definition.task.as_bytes().len(),
             )
             .await?;
+
         let declaration = Declaration {
             schedule,
             by,

@@ -1,5 +1,5 @@
-//! Chunk acknowledgements. A producer always gets a reply: an [`Ack`] that is dropped unanswered, as when the stream
-//! crashes, sends an error.
+//! Chunk acknowledgements. A producer always gets a reply: an [`Ack`] that is dropped unanswered,
+//! as when the stream crashes, sends an error.
 
 use std::sync::Arc;
 
@@ -92,8 +92,8 @@ impl Ack {
         matches!(self.reply.requester(), Some(To::Peer { .. }))
     }
 
-    /// Rejects the chunk because this node lost ownership. A peer gets no reply, since it resends to the new owner on
-    /// its own.
+    /// Rejects the chunk because this node lost ownership. A peer gets no reply, since it resends
+    /// to the new owner on its own.
     pub(super) fn not_owner(self, refusal: &Refusal) {
         if self.is_of_peer() {
             return self.reply.cancel();
@@ -118,7 +118,8 @@ impl Requester for To {
     fn receive(self, result: Result<u64, Refusal>) {
         match self {
             To::Request(sender) => {
-                // The request may have been cancelled; a retry finds the chunk by its idempotency key.
+                // The request may have been cancelled; a retry finds the chunk by its idempotency
+                // key.
                 let _given_up = sender.send(result);
             }
             To::Push { outlet, reference } => {
@@ -172,6 +173,7 @@ impl AckBatch {
             self.answers.push((*number, Answer::Seq(seq)));
             return ack.reply.cancel();
         }
+
         ack.reply.send(Ok(seq));
     }
 

@@ -1,14 +1,14 @@
-//! The actor of one task's stream. It gives each chunk its seq, sends it to the store and to the readers, and orders
-//! the end of the task after the last chunk.
+//! The actor of one task's stream. It gives each chunk its seq, sends it to the store and to the
+//! readers, and orders the end of the task after the last chunk.
 //!
-//! In a cluster the owner does this. On other nodes that use the stream the same actor is a follower: it keeps a copy
-//! of the log for local readers, so a chunk crosses to each node once, and never originates a seq, an acknowledgement
-//! or an end. Roles change without disconnecting readers. An ended stream has no owner; any node serves it from the
-//! store.
+//! In a cluster the owner does this. On other nodes that use the stream the same actor is a
+//! follower: it keeps a copy of the log for local readers, so a chunk crosses to each node once,
+//! and never originates a seq, an acknowledgement or an end. Roles change without disconnecting
+//! readers. An ended stream has no owner; any node serves it from the store.
 //!
-//! In a cluster, readers see a chunk only after its commit. A paused or partitioned owner may have been replaced
-//! without knowing it, and would show chunks under seqs that its successor gives to others. Readers resume from their
-//! last seq, so that could never be repaired.
+//! In a cluster, readers see a chunk only after its commit. A paused or partitioned owner may have
+//! been replaced without knowing it, and would show chunks under seqs that its successor gives to
+//! others. Readers resume from their last seq, so that could never be repaired.
 
 mod appending;
 mod claims;
@@ -110,7 +110,8 @@ pub(super) struct Arguments {
     pub is_owner: bool,
 }
 
-/// Merges a command into the one before it, if possible: the owner's chunks then reach each local reader in one write.
+/// Merges a command into the one before it, if possible: the owner's chunks then reach each local
+/// reader in one write.
 fn merges(command: &mut Command, before: &mut Command) -> bool {
     match (before, command) {
         (
@@ -148,6 +149,7 @@ impl State {
         } else {
             Role::Follower(following::Following::new(false, active_at_ms))
         };
+
         let mut state = Self {
             role,
             held: Vec::new(),
@@ -193,9 +195,11 @@ impl State {
             self.wake_due_ms = None;
             self.check_owner_timeouts(myself);
         }
+
         if commands.is_empty() {
             return;
         }
+
         // Membership changes do not count as activity.
         if commands.iter().any(|command| {
             !matches!(
@@ -208,6 +212,7 @@ impl State {
         }) {
             self.active_at_ms = self.registry.context.environment.monotonic_ms();
         }
+
         let emitted = commands.iter().filter(|command| command.is_emit()).count();
         self.gathering.took(emitted);
         loop {
@@ -217,6 +222,7 @@ impl State {
             }
             commands = std::mem::take(&mut self.held);
         }
+
         // Trim last, so idempotency keys found in memory above stay there for the whole batch.
         self.trim();
         self.note_waiting(myself);
@@ -232,10 +238,12 @@ impl State {
                 .map(|command| self.as_chunk(command))
                 .collect();
         }
+
         commands.dedup_by(merges);
         if commands.iter().any(|command| self.doubts(command)) {
             self.read_again().await;
         }
+
         let known = self.seqs_known_to_store(&commands).await;
         for command in commands {
             // Deferred commands go first, to preserve chunk order.
@@ -243,13 +251,16 @@ impl State {
                 self.held.push(command);
                 continue;
             }
+
             // An earlier command in this batch may have changed the owner.
             let Some(command) = self.hold(myself, command) else {
                 continue;
             };
+
             if self.must_prepare(&command) {
                 Box::pin(self.prepare()).await;
             }
+
             match (command, &self.role) {
                 (Command::Emit { by, chunk, ack }, Role::Owner(_)) => {
                     self.emit(by, chunk, ack, &known)
@@ -271,14 +282,17 @@ impl State {
                 (other, _) => {
                     // Flush earlier chunks first, to preserve order.
                     self.send_out().await;
-                    // Boxed, because every pass over the inbox would otherwise copy the largest of these futures.
+                    // Boxed, because every pass over the inbox would otherwise copy the largest of
+                    // these futures.
                     Box::pin(self.handle_command(myself, other)).await;
                 }
             }
         }
+
         if self.lacks_server_parts() && !self.is_outdated {
             Box::pin(self.prepare()).await;
         }
+
         self.send_out().await;
         self.show();
         if let Some(node) = self.producer.take_due_move() {
@@ -358,8 +372,8 @@ impl State {
         }
     }
 
-    /// Stops the actor after a failed write, since its memory may no longer match the store. Producers retry, readers
-    /// rejoin, and the stream is reopened from the store.
+    /// Stops the actor after a failed write, since its memory may no longer match the store.
+    /// Producers retry, readers rejoin, and the stream is reopened from the store.
     fn give_up(&mut self, myself: &ActorRef<Wake>, error: &StoreError) {
         tracing::error!(%error, task = %self.task.id, "stream cannot be written; closing it");
         self.close(myself, &ErrorCode::StoreUnavailable.into());
@@ -370,10 +384,12 @@ impl State {
         for (_, ack) in self.acks.drain(..) {
             ack.refuse(refusal);
         }
+
         for mut reader in self.readers.take() {
             reader.released = true;
             reader.outlet.fail(refusal.code.reason());
         }
+
         self.refuse_waiting(refusal);
         self.registry.forget(&self.handle);
         for command in self.handle.inbox.close() {
@@ -407,6 +423,7 @@ impl State {
                 bytes_max: 0,
             };
         }
+
         Retain {
             chunks_max: limits.stream_buffer_chunks_max,
             bytes_max: limits.stream_buffer_bytes_max,
@@ -440,16 +457,19 @@ impl State {
             reader.outlet.fail(ErrorCode::ReaderStalled.reason());
             false
         });
+
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);
         let keep_ms = match self.ending {
-            // A large result is read from the store again, since it does not count as the stream's memory.
+            // A large result is read from the store again, since it does not count as the stream's
+            // memory.
             Some(ref ending)
                 if ending.document.as_bytes().len()
                     > self.registry.context.limits.stream_buffer_bytes_max =>
             {
                 0
             }
-            // Unload sooner on a crowded node, or one tenant could fill the node by touching many streams once.
+            // Unload sooner on a crowded node, or one tenant could fill the node by touching many
+            // streams once.
             _ if self.registry.live.lock().len()
                 > self.registry.context.limits.streams_live_max / 2 =>
             {
@@ -458,6 +478,7 @@ impl State {
             Some(_) => self.registry.settings.finished_replay_ms,
             None => self.registry.settings.idle_unload_ms,
         };
+
         self.mind_readers(myself);
         self.remind_owner(myself);
         if idle_ms < keep_ms || !self.end_if_unused(myself) {
@@ -465,7 +486,8 @@ impl State {
         }
     }
 
-    /// Stops the actor if the stream is unused on this node, and returns whether it did. The next use reopens it.
+    /// Stops the actor if the stream is unused on this node, and returns whether it did. The next
+    /// use reopens it.
     fn end_if_unused(&mut self, myself: &ActorRef<Wake>) -> bool {
         let unused = self.readers.iter().all(|reader| reader.told_end)
             && self.handle.tail.receiver_count() == 0
@@ -479,6 +501,7 @@ impl State {
         if !unused || !self.handle.inbox.close_if_empty() {
             return false;
         }
+
         self.unfollow();
         self.readers
             .iter_mut()
@@ -491,8 +514,8 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // Forget the stream before dropping its readers. That tells them of a crash, and their next request must reopen
-        // the stream.
+        // Forget the stream before dropping its readers. That tells them of a crash, and their next
+        // request must reopen the stream.
         self.registry.forget(&self.handle);
         self.registry.context.metrics.streams.dec();
         self.registry.count_bytes(self.bytes_counted, 0);

@@ -92,7 +92,8 @@ pub(super) enum Command {
     Changed,
     /// The task has ended, and its content may have been erased.
     Erased,
-    /// The record that this node's queues have just committed, and the store's last seq at that moment.
+    /// The record that this node's queues have just committed, and the store's last seq at that
+    /// moment.
     Updated {
         task: Box<Task>,
         last_seq: Option<u64>,

@@ -21,8 +21,8 @@ use crate::files::holding::attach_output;
 use crate::runtime::inbox::Refused;
 
 impl Streams {
-    /// Appends a chunk, as the task's provider: the one primitive behind channel, REST and MCP. The answer comes
-    /// through `ack`; `key` stands in for a missing idempotency key.
+    /// Appends a chunk, as the task's provider: the one primitive behind channel, REST and MCP. The
+    /// answer comes through `ack`; `key` stands in for a missing idempotency key.
     pub async fn emit(
         &self,
         principal: &Principal,
@@ -56,6 +56,7 @@ impl Streams {
         if bytes <= self.registry.context.limits.chunk_content_bytes_max {
             return self.enqueue(handle, by, chunk, ack).await;
         }
+
         // A stream's inbox counts chunks and not bytes, so a producer waits for each large part.
         let (own, stored) = Ack::request(ack.received_at_ms);
         self.enqueue(handle, by, chunk, own).await;
@@ -117,6 +118,7 @@ impl Streams {
                 .agent_buckets
                 .wait_ms(agent, tenant.agent_chunks(limits).value, now_ms)
         };
+
         let rate = tenant.stream_chunks(limits).value;
         let of_stream = self
             .live_handle(task)
@@ -142,6 +144,7 @@ impl Streams {
                 .take_at(agent, limit.value, now_ms)
                 .map_err(|wait_ms| limit.exceeded(wait_ms))?;
         }
+
         let (live, parties) = match self.live_handle(task) {
             Some(handle) => {
                 let parties = *handle.parties.read();
@@ -157,6 +160,7 @@ impl Streams {
                 resume: chunk.resume == Some(true),
                 is_last: false,
             };
+
             let note = |refusal: &Refusal| {
                 registry
                     .queues()
@@ -171,6 +175,7 @@ impl Streams {
             join_rules::may_emit(principal, parties.as_ref())?;
             chunk.into_chunk(key, &registry.context.limits)?
         };
+
         if let Some(typed) = &chunk.part {
             registry.context.upgrades.require(Feature::Waits).await?;
             if PartKind::of_encoded(typed.part.as_bytes()) == Some(PartKind::File) {
@@ -183,9 +188,11 @@ impl Streams {
                 .await?;
             }
         }
+
         if let Some(writes) = chunk.steps() {
             Box::pin(registry.context.admit_steps(task, writes)).await?;
         }
+
         let handle = match live {
             Some(handle) => handle,
             None => Box::pin(self.open(task)).await?,

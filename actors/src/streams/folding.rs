@@ -1,4 +1,5 @@
-//! Reads whole streams from the store: to fold them, or to send a reader the text that a restart keeps.
+//! Reads whole streams from the store: to fold them, or to send a reader the text that a restart
+//! keeps.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -35,7 +36,8 @@ impl Registry {
         Ok(())
     }
 
-    /// For a reader that knows no parts: gives the first restart its kept text. A second is left to the next read.
+    /// For a reader that knows no parts: gives the first restart its kept text. A second is left to
+    /// the next read.
     pub async fn add_kept_text(
         &self,
         task: TaskId,
@@ -48,6 +50,7 @@ impl Registry {
         let Some((place, keep_seq)) = restarts.next() else {
             return Ok(());
         };
+
         let end = restarts.next().map_or(chunks.len(), |(second, _)| second);
         let mut kept = KeptText::default();
         let mut has_loss = false;
@@ -57,6 +60,7 @@ impl Registry {
         };
         self.each_stored(task, 0, keep_seq, add).await?;
         chunks.truncate(end);
+
         let (seq, body) = &mut chunks[place];
         *body = if has_loss {
             Chunk::lost(*seq).body
@@ -75,7 +79,8 @@ fn marks_loss(part: &Part) -> bool {
 }
 
 impl Streams {
-    /// Folds all that the store has of a task's stream. Also returns whether no chunk was dropped before it was read.
+    /// Folds all that the store has of a task's stream. Also returns whether no chunk was dropped
+    /// before it was read.
     pub(crate) async fn fold(&self, task: &Task, mut fold: Fold) -> Result<(Fold, bool), Refusal> {
         self.catch_up(task).await?;
         let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
@@ -86,6 +91,7 @@ impl Streams {
             .stream_head(task.id, 0, 0)
             .await?
             .last_seq;
+
         let mut summary = Summary::default();
         // Only the output of turns is bounded when it is written.
         let is_too_large =
@@ -96,11 +102,14 @@ impl Streams {
                 fold.add(chunk);
             }
         };
+
         self.registry.each_stored(task.id, 0, last_seq, add).await?;
         if is_too_large(&summary) {
             return Err(limit.refusal(ErrorCode::StreamTooLarge));
         }
-        // A turn shows its loss as a part instead, since a refusal would end its conversation. An open task may yet restart.
+
+        // A turn shows its loss as a part instead, since a refusal would end its conversation. An
+        // open task may yet restart.
         if task.turn_of().is_none() && task.status.is_final() && fold.parts().iter().any(marks_loss)
         {
             return Err(ErrorCode::ChunksLost.into());

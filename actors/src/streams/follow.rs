@@ -1,6 +1,7 @@
 //! Follows a stream as typed events, for doors that encode them in their own protocol.
 //!
-//! The next events are read only when they are asked for, so a slow reader buffers at most one read.
+//! The next events are read only when they are asked for, so a slow reader buffers at most one
+//! read.
 
 use std::time::Duration;
 
@@ -19,13 +20,15 @@ use tokio::time::timeout;
 
 use super::{ReaderOptions, Reading, Streams, Tail};
 
-/// A quiet stream is read again this often, which notices an unreachable owner and a tail that nobody moves any more.
+/// A quiet stream is read again this often, which notices an unreachable owner and a tail that
+/// nobody moves any more.
 const RECHECK: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEvent {
-    /// Comes first, except that a reader which must start over after a restore gets a `Restart` before it. A reader that
-    /// disconnects now resumes at `after`; the other fields are as in [`Reading`].
+    /// Comes first, except that a reader which must start over after a restore gets a `Restart`
+    /// before it. A reader that disconnects now resumes at `after`; the other fields are as in
+    /// [`Reading`].
     Joined {
         after: u64,
         seq: u64,
@@ -34,7 +37,8 @@ pub enum StreamEvent {
         status: &'static str,
         truncated: bool,
     },
-    /// A new attempt discards the chunks after its `keep_seq`, or all for a reader that knows no parts.
+    /// A new attempt discards the chunks after its `keep_seq`, or all for a reader that knows no
+    /// parts.
     Restart(Json),
     Chunk {
         seq: u64,
@@ -55,8 +59,8 @@ pub enum StreamEvent {
 }
 
 impl Streams {
-    /// A principal's identity as a reader of a stream. Fails with `not_found`, both if there is no such task and if the
-    /// principal may not read it.
+    /// A principal's identity as a reader of a stream. Fails with `not_found`, both if there is no
+    /// such task and if the principal may not read it.
     pub async fn authorize(
         &self,
         reader: &Principal,
@@ -79,8 +83,8 @@ impl Streams {
 
     /// The events after the reader's cursor, in batches that are never empty.
     ///
-    /// The batches stop without a last event if the reader may not read the task any more, or the stream cannot be
-    /// reopened.
+    /// The batches stop without a last event if the reader may not read the task any more, or the
+    /// stream cannot be reopened.
     pub async fn follow(
         &self,
         reader: ReaderOptions,
@@ -128,6 +132,7 @@ impl Cursor {
                 // The stream's actor may have been evicted or have crashed, so reopen it.
                 self.tail = self.streams.tail(self.task).await.ok()?;
             }
+
             // Marked before the read, so that a concurrent append is not missed.
             self.tail.mark_unchanged();
             let bytes_max = self.streams.registry.context.limits.stream_read_bytes_max;
@@ -135,12 +140,14 @@ impl Cursor {
                 .streams
                 .read_for(self.reader, self.task, bytes_max)
                 .await;
+
             // Checked after the read, because the task may have been reassigned just before it.
             self.streams
                 .parties(self.task)
                 .await
                 .ok()?
                 .filter(|parties| self.reader.who.may_read_stream(parties))?;
+
             let events = reading
                 .map(|reading| self.advance(reading))
                 .unwrap_or_else(|refusal| {
@@ -156,6 +163,7 @@ impl Cursor {
                 return Some(events);
             }
         }
+
         None
     }
 
@@ -170,6 +178,7 @@ impl Cursor {
             status,
             ending,
         } = reading;
+
         let mut events = Vec::with_capacity(chunks.len());
         if self.phase == Phase::Joining {
             let after = first_seq
@@ -187,12 +196,14 @@ impl Cursor {
                 truncated,
             });
         }
+
         let is_behind = chunks.last().is_some_and(|(seq, _)| *seq != last_seq);
         self.phase = if is_behind {
             Phase::Behind
         } else {
             Phase::CaughtUp
         };
+
         for (seq, body) in chunks {
             events.extend(
                 restart_before(seq, &body, self.reader.reads_parts).map(StreamEvent::Restart),
@@ -200,6 +211,7 @@ impl Cursor {
             events.push(StreamEvent::Chunk { seq, body });
             self.reader.after = Some(seq);
         }
+
         let stalled_since = self.tail.borrow().stalled_since;
         let before = std::mem::replace(&mut self.stalled_since, stalled_since);
         if let Some(ending) = ending {
@@ -211,6 +223,7 @@ impl Cursor {
                 is_over: stalled_since.is_none(),
             });
         }
+
         events
     }
 }

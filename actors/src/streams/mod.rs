@@ -1,16 +1,16 @@
-//! Task streams: one actor per live stream, loaded from the store on first use and unloaded when idle. All three
-//! emission paths end in [`Streams::emit`]; all readers begin in [`Streams::attach`], [`Streams::read`] or
-//! [`Streams::follow`].
+//! Task streams: one actor per live stream, loaded from the store on first use and unloaded when
+//! idle. All three emission paths end in [`Streams::emit`]; all readers begin in
+//! [`Streams::attach`], [`Streams::read`] or [`Streams::follow`].
 //!
-//! A chunk is admitted in `emitting`, gets its seq in `actor::appending`, is acknowledged in `actor::storing` and
-//! reaches readers in `actor::delivery`.
+//! A chunk is admitted in `emitting`, gets its seq in `actor::appending`, is acknowledged in
+//! `actor::storing` and reaches readers in `actor::delivery`.
 //!
-//! The thread that queues a chunk usually processes the stream's inbox itself. The actor wakes only for a command that
-//! must wait, or for a large fan-out (`actor::scheduling`).
+//! The thread that queues a chunk usually processes the stream's inbox itself. The actor wakes only
+//! for a command that must wait, or for a large fan-out (`actor::scheduling`).
 //!
-//! The server's own `wait` and `answer` parts commit together with the task's change, into the table `server_parts`. The
-//! stream's owner appends them before it accepts another chunk or reader (`actor::parts`), so the stream still has one
-//! writer.
+//! The server's own `wait` and `answer` parts commit together with the task's change, into the
+//! table `server_parts`. The stream's owner appends them before it accepts another chunk or reader
+//! (`actor::parts`), so the stream still has one writer.
 
 pub mod ack;
 mod actor;
@@ -158,7 +158,9 @@ impl Streams {
         if let Some(parties) = self.registry.unopened.parties(task) {
             return Ok(Some(parties));
         }
-        // One read whether or not the task exists, so timing reveals nothing to an unauthorised caller.
+
+        // One read whether or not the task exists, so timing reveals nothing to an unauthorised
+        // caller.
         match self.registry.context.store.task_without_input(task).await {
             Ok(task) => Ok(Some(task.parties())),
             Err(StoreError::NotFound) => Ok(None),
@@ -174,7 +176,8 @@ impl Streams {
             .and_then(|slot| slot.get().cloned())
     }
 
-    /// Answers a join, replays the chunks after the reader's cursor, and then delivers new ones live.
+    /// Answers a join, replays the chunks after the reader's cursor, and then delivers new ones
+    /// live.
     ///
     /// # Errors
     /// The stream cannot be opened; the join was not answered.
@@ -191,6 +194,7 @@ impl Streams {
             joining,
             after: reader.after,
         };
+
         while let Err(Refused::Closed(back) | Refused::Full(back)) =
             handle.inbox.push_always(command)
         {
@@ -198,13 +202,15 @@ impl Streams {
             handle = self.open(task).await?;
             command = back;
         }
+
         Ok(Attachment {
             handle,
             outlet: outlet.id(),
         })
     }
 
-    /// Reads the chunks after `after` without subscribing. `None` starts where a join without a cursor would.
+    /// Reads the chunks after `after` without subscribing. `None` starts where a join without a
+    /// cursor would.
     ///
     /// # Errors
     /// There is no such task, or the store cannot be read.
@@ -222,8 +228,9 @@ impl Streams {
         .await
     }
 
-    /// Like [`Self::read`], with the text that a restart keeps if the reader knows no parts. The stream ends
-    /// before a lost chunk. Fails with `stream_restored` if the reader's position may be from before a restore.
+    /// Like [`Self::read`], with the text that a restart keeps if the reader knows no parts. The
+    /// stream ends before a lost chunk. Fails with `stream_restored` if the reader's position may
+    /// be from before a restore.
     pub async fn read_for(
         &self,
         reader: ReaderOptions,
@@ -239,6 +246,7 @@ impl Streams {
                 Refusal::new(ErrorCode::StreamRestored).with("generation", &reading.generation)
             );
         }
+
         if !reader.reads_parts {
             let count = reading.chunks.len();
             self.registry
@@ -246,6 +254,7 @@ impl Streams {
                 .await?;
             reading.ending.take_if(|_| reading.chunks.len() < count);
         }
+
         if let Some(intact) = reading
             .chunks
             .iter()
@@ -256,11 +265,12 @@ impl Streams {
             reading.chunks.truncate(intact);
             reading.ending = Some(lost_ending());
         }
+
         Ok(reading)
     }
 
-    /// Whether the task has ended with `last_seq` as its final chunk, or the next chunk is lost. Asks the store, since this
-    /// node may lag behind the one that served the reader.
+    /// Whether the task has ended with `last_seq` as its final chunk, or the next chunk is lost.
+    /// Asks the store, since this node may lag behind the one that served the reader.
     ///
     /// # Errors
     /// There is no such task, or the store cannot be read.
@@ -284,7 +294,8 @@ impl Streams {
         Ok(self.open(task).await?.tail.subscribe())
     }
 
-    /// Ends a task after its last chunk. If `provider` is set, it must still be the task's provider.
+    /// Ends a task after its last chunk. If `provider` is set, it must still be the task's
+    /// provider.
     ///
     /// # Errors
     /// The task has already ended or been reassigned, or the store cannot be written.
@@ -368,7 +379,8 @@ impl Streams {
         .cloned())
     }
 
-    /// The number of streams this node owns in a cluster. A draining node waits for them to be handed over.
+    /// The number of streams this node owns in a cluster. A draining node waits for them to be
+    /// handed over.
     #[must_use]
     pub fn held(&self) -> usize {
         let live = self.registry.live.lock();
@@ -432,9 +444,11 @@ impl Streams {
                 None => live.entry(task).or_default().clone(),
             }
         };
+
         if let Some(handle) = slot.get() {
             return Ok(handle.clone());
         }
+
         let claims = self.registry.claims.load(Ordering::Acquire);
         let opened = slot.get_or_try_init(|| self.start(task)).await.cloned();
         if let Ok(handle) = &opened
@@ -450,6 +464,7 @@ impl Streams {
                 .client_owner;
             handle.parties.write().client_owner = owner;
         }
+
         if opened.is_err() {
             let mut live = self.registry.live.lock();
             if live
@@ -459,6 +474,7 @@ impl Streams {
                 live.remove(&task);
             }
         }
+
         opened
     }
 
@@ -483,6 +499,7 @@ impl Streams {
             };
             return registry.start(head, true).await;
         }
+
         let (chunks_max, bytes_max) = registry.head_bounds();
         if is_alone {
             let head = registry
@@ -492,11 +509,13 @@ impl Streams {
                 .await?;
             return registry.start(head, true).await;
         }
+
         let head = registry
             .context
             .store
             .stream_head(task, chunks_max, bytes_max)
             .await?;
+
         // An ended stream is immutable, so every node serves it from the store.
         let has_ended = head.task.status.is_final();
         let is_unclaimed = unopened.is_some() && head.epoch == CREATED_EPOCH;

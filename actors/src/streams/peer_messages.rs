@@ -1,4 +1,5 @@
-//! Routes messages from other nodes to stream actors, preserving their order while streams open and close.
+//! Routes messages from other nodes to stream actors, preserving their order while streams open and
+//! close.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
@@ -10,7 +11,8 @@ use crate::runtime;
 use crate::runtime::inbox::Refused;
 
 impl Streams {
-    /// Notifies all streams that a node has joined or left, or that messages to or from it may have been lost.
+    /// Notifies all streams that a node has joined or left, or that messages to or from it may have
+    /// been lost.
     pub fn node_changed(&self, node: &NodeKey) {
         // Its news of a changed task or a claimed stream may be among them.
         self.registry.unopened.clear();
@@ -42,6 +44,7 @@ impl Streams {
         if what == StreamPeerMessage::Released {
             return registry.released(&node, follow);
         }
+
         let mut asked = registry.asked.lock();
         // While the stream is opening, queue behind earlier messages to preserve order.
         if let Some(waiting) = asked.get_mut(&task) {
@@ -50,6 +53,7 @@ impl Streams {
             }
             return;
         }
+
         let (node, what) = match self.live_handle(task) {
             Some(handle) => match handle
                 .inbox
@@ -60,6 +64,7 @@ impl Streams {
             },
             None => (node, what),
         };
+
         // A stream that is opening may become the owner, and so has to hear of a release.
         let is_opening =
             what == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
@@ -68,6 +73,7 @@ impl Streams {
                 what,
                 StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. }
             );
+
         match what {
             _ if needs_stream => {
                 asked.insert(task, vec![(node, follow, what)]);
@@ -105,6 +111,7 @@ impl Streams {
             let Some(waiting) = asked.remove(&task) else {
                 return;
             };
+
             match opened {
                 Ok(handle) => {
                     let mut waiting = waiting.into_iter();
@@ -119,6 +126,7 @@ impl Streams {
                             _ => None,
                         }
                     });
+
                     let Some(first) = closed else { return };
                     // The stream was unloaded meanwhile: reopen it.
                     registry.forget(&handle);

@@ -42,6 +42,7 @@ impl Streams {
         let (Some(task), registry) = (job.task(), &self.registry) else {
             return;
         };
+
         let owner = if registry.context.cluster.is_alone() {
             None
         } else {
@@ -50,12 +51,14 @@ impl Streams {
             };
             Some(name)
         };
+
         registry.unopened.add(task);
         job.last_seq = Some(0);
         job.stream_owner = owner;
     }
 
-    /// Gives a stream the record that this node has just committed, and the store's last seq if that is known.
+    /// Gives a stream the record that this node has just committed, and the store's last seq if
+    /// that is known.
     pub(crate) fn updated(&self, task: &Task, last_seq: Option<u64>) {
         self.registry.unopened.update(task);
         self.notify(task.id, Some(task.provider), || Command::Updated {
@@ -92,6 +95,7 @@ impl Streams {
         if task.server_parts() == 0 || task.status.is_final() {
             return Ok(());
         }
+
         let (ack, answer) = Ack::request(self.registry.context.environment.monotonic_ms());
         self.enqueue(
             self.open(task.id).await?,
@@ -100,6 +104,7 @@ impl Streams {
             ack,
         )
         .await;
+
         match answer
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
@@ -113,6 +118,7 @@ impl Streams {
         let Some(slot) = self.registry.live.lock().get(&task).cloned() else {
             return;
         };
+
         let Some(handle) = slot.get() else {
             // The stream is still opening, possibly with a stale record.
             let streams = self.clone();
@@ -121,6 +127,7 @@ impl Streams {
             );
             return;
         };
+
         if let Some(provider) = provider {
             let mut parties = handle.parties.write();
             parties.provider = provider;
@@ -129,7 +136,8 @@ impl Streams {
         let _stream_gone = handle.send(command());
     }
 
-    /// Waits until the store has the chunks that were emitted here, and those that were acknowledged anywhere.
+    /// Waits until the store has the chunks that were emitted here, and those that were
+    /// acknowledged anywhere.
     pub(crate) async fn flush(
         &self,
         task: TaskId,
@@ -147,6 +155,7 @@ impl Streams {
             }
             None => return Ok(()),
         };
+
         let (ack, answer) = Ack::request(registry.context.environment.monotonic_ms());
         if handle
             .inbox
@@ -159,6 +168,7 @@ impl Streams {
         {
             return Ok(());
         }
+
         match answer
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))

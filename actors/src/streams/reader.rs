@@ -1,8 +1,9 @@
 //! A reader of a stream: a cursor in the log and an outlet.
 //!
-//! A reader that keeps up is *live* and gets chunks as they arrive. One whose connection is full falls *behind*. When
-//! the connection drains, it resumes at its cursor, from memory or the store, until it has caught up. No chunk is
-//! skipped, and no other reader waits for it. A reader's stream ends with an error at a chunk that the store has lost.
+//! A reader that keeps up is *live* and gets chunks as they arrive. One whose connection is full
+//! falls *behind*. When the connection drains, it resumes at its cursor, from memory or the store,
+//! until it has caught up. No chunk is skipped, and no other reader waits for it. A reader's stream
+//! ends with an error at a chunk that the store has lost.
 
 use std::sync::Arc;
 
@@ -25,9 +26,11 @@ pub struct ReaderOptions {
     pub who: ReaderIdentity,
     /// `None` starts with what is in memory.
     pub after: Option<u64>,
-    /// Whether the reader itself retains the text that a restart keeps. If not, it is sent that text again.
+    /// Whether the reader itself retains the text that a restart keeps. If not, it is sent that
+    /// text again.
     pub reads_parts: bool,
-    /// The generation that a client has named for `after`, or 0. `None` if the server itself has just found that position.
+    /// The generation that a client has named for `after`, or 0. `None` if the server itself has
+    /// just found that position.
     pub generation: Option<u64>,
 }
 
@@ -144,7 +147,8 @@ impl OfOutlet for Reader {
 }
 
 impl Reader {
-    /// Writes chunks, and advances the cursor on success. The reader is gone once it has reached a lost chunk.
+    /// Writes chunks, and advances the cursor on success. The reader is gone once it has reached a
+    /// lost chunk.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
         match chunks.iter().position(|(_, body)| Chunk::is_lost(body)) {
             None => self.write_chunks(chunks),
@@ -198,6 +202,7 @@ impl Reader {
         let Mode::WaitsForRoom(progress) = &self.mode else {
             return false;
         };
+
         let Progress {
             since_ms,
             taken_bytes,

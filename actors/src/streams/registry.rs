@@ -110,12 +110,14 @@ impl Registry {
             if !is_released {
                 self.release_elsewhere(handle.task).await;
             }
+
             let (chunks_max, bytes_max) = self.head_bounds();
             let result = self
                 .context
                 .store
                 .claim_stream(handle.task, chunks_max, bytes_max)
                 .await;
+
             let _stream_gone = handle.inbox.push_always(Command::Claimed {
                 follow,
                 result: result.map(Box::new),
@@ -123,7 +125,8 @@ impl Registry {
         });
     }
 
-    /// Asks the other nodes to release a stream, so its owner can commit pending appends before being fenced off.
+    /// Asks the other nodes to release a stream, so its owner can commit pending appends before
+    /// being fenced off.
     async fn release_elsewhere(&self, task: TaskId) {
         let me = self.context.cluster.me();
         let members = self.members.borrow().clone();
@@ -136,6 +139,7 @@ impl Registry {
         if others.is_empty() {
             return;
         }
+
         let number = self.next_number();
         let (done, released) = oneshot::channel();
         self.releases.lock().insert(
@@ -145,6 +149,7 @@ impl Registry {
                 done,
             },
         );
+
         for node in others {
             if !self
                 .peer(node.clone(), task, number)
@@ -153,6 +158,7 @@ impl Registry {
                 self.released(&node, number);
             }
         }
+
         if tokio::time::timeout(Duration::from_millis(RELEASE_MS), released)
             .await
             .is_err()
@@ -199,6 +205,7 @@ impl Registry {
             let Ok(_place) = self.verifying.acquire().await else {
                 return;
             };
+
             match self.context.store.stream_head(handle.task, 0, 0).await {
                 Ok(head) => {
                     let _stream_gone = handle.inbox.push_always(Command::Verified(head.epoch));
@@ -220,6 +227,7 @@ impl Registry {
                 tokio::time::sleep(Duration::from_millis(READ_AGAIN_MS)).await;
                 read = self.context.store.task_without_input(handle.task).await;
             }
+
             let command = match read {
                 // The ending must follow the last chunk, which the owner may not have sent yet.
                 Ok(task) if task.status.is_final() => {
@@ -297,6 +305,7 @@ impl Registry {
             let Ok(_place) = self.verifying.acquire().await else {
                 return;
             };
+
             let is_erased = match self.context.store.task_without_input(handle.task).await {
                 Ok(task) => {
                     had_conversation
@@ -333,6 +342,7 @@ impl Registry {
                     .into_iter()
                     .map(|chunk| (chunk.seq, chunk.body))
                     .collect();
+
                 if !reads_parts {
                     self.add_kept_text(handle.task, &mut chunks).await?;
                 }
@@ -375,7 +385,8 @@ impl Registry {
         });
     }
 
-    /// Starts a stream's actor from its stored head, as the owner or as a follower that looks for one.
+    /// Starts a stream's actor from its stored head, as the owner or as a follower that looks for
+    /// one.
     pub async fn start(
         self: &Arc<Self>,
         head: StreamHead,
@@ -398,6 +409,7 @@ impl Registry {
             ),
             parked: Mutex::default(),
         });
+
         let supervisor = self.supervisor.supervisor().ok_or(ErrorCode::Draining)?;
         let arguments = Arguments {
             handle: handle.clone(),

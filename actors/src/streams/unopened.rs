@@ -1,5 +1,6 @@
-//! The streams that this node has stored with their tasks, and that nobody has used yet. They are known to be empty and to
-//! belong to this node, so opening one needs no claim. One that is forgotten here is opened from the store like any other.
+//! The streams that this node has stored with their tasks, and that nobody has used yet. They are
+//! known to be empty and to belong to this node, so opening one needs no claim. One that is
+//! forgotten here is opened from the store like any other.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::{Task, TaskParties};
@@ -53,7 +54,8 @@ impl Unopened {
         })?
     }
 
-    /// Only the first caller gets the task, and may then write under the epoch that the stream was created with.
+    /// Only the first caller gets the task, and may then write under the epoch that the stream was
+    /// created with.
     pub fn take(&self, task: TaskId) -> Option<UnopenedTask> {
         self.0.remove(&task)
     }

@@ -25,7 +25,8 @@ use crate::streams::Streams;
 #[derive(Clone, Copy)]
 pub enum Requester<'a> {
     Account(&'a Principal),
-    /// A backend that forwards a request from this end user's page, and passes the response on to that page.
+    /// A backend that forwards a request from this end user's page, and passes the response on to
+    /// that page.
     Forwarded(&'a Principal, &'a str),
     EndUser(&'a EndUser),
 }
@@ -81,8 +82,9 @@ impl Requester<'_> {
 pub enum Role {
     Client,
     Provider,
-    /// The client of its root, if both clients have one owner. It may read, answer, notify and cancel the task, and change
-    /// its budget. Whatever acts in the name of the task's client, and so may spend its money, stays with that client.
+    /// The client of its root, if both clients have one owner. It may read, answer, notify and
+    /// cancel the task, and change its budget. Whatever acts in the name of the task's client, and
+    /// so may spend its money, stays with that client.
     RootClient,
 }
 
@@ -162,6 +164,7 @@ impl TaskAccess {
                     .collect());
             }
         };
+
         let user = principal.acting_user();
         let mut is_client =
             principal.agent == Some(task.client) || user.is_some() && user == task.client_owner;
@@ -176,6 +179,7 @@ impl TaskAccess {
                         .provider,
                 );
         }
+
         let is_provider = match user.filter(|_| task.provider != NOBODY) {
             Some(user) => self.context.store.agent(task.provider).await?.owner == Some(user),
             None => principal.agent == Some(task.provider),
@@ -188,6 +192,7 @@ impl TaskAccess {
             // A parent's retry keeps such a child, and any agent of the pool may hold that retry.
             is_client = self.context.store.is_kept_child(task.id, agent).await?;
         }
+
         if let Some(agent) = principal.agent.filter(|_| !is_client && !is_provider)
             && self
                 .own_root(task)
@@ -196,6 +201,7 @@ impl TaskAccess {
         {
             return Ok(vec![Role::RootClient]);
         }
+
         Ok([
             is_client.then_some(Role::Client),
             is_provider.then_some(Role::Provider),
@@ -205,7 +211,8 @@ impl TaskAccess {
         .collect())
     }
 
-    /// A task without its input, and the caller's roles in the task. `not_found` if the caller has no role.
+    /// A task without its input, and the caller's roles in the task. `not_found` if the caller has
+    /// no role.
     pub async fn as_party(
         &self,
         requester: Requester<'_>,
@@ -220,7 +227,8 @@ impl TaskAccess {
         }
     }
 
-    /// A task without its input, for its parties and for whoever may replay it. Otherwise `not_found`.
+    /// A task without its input, for its parties and for whoever may replay it. Otherwise
+    /// `not_found`.
     pub(crate) async fn with_history_for(
         &self,
         requester: Requester<'_>,
@@ -270,7 +278,8 @@ impl TaskAccess {
         }
     }
 
-    /// Like [`Self::as_client`], but also for the end user of the task's root, if `admits` the task and that root.
+    /// Like [`Self::as_client`], but also for the end user of the task's root, if `admits` the task
+    /// and that root.
     pub(crate) async fn as_client_or_roots_user(
         &self,
         requester: Requester<'_>,
@@ -280,6 +289,7 @@ impl TaskAccess {
         let Requester::EndUser(user) = requester else {
             return self.as_client(requester, id).await;
         };
+
         let task = self.context.store.task_without_input(id).await?;
         let is_theirs = user.owns(&task)
             || self
@@ -293,7 +303,8 @@ impl TaskAccess {
         }
     }
 
-    /// The caller's identity as a reader of a task's stream. `not_found` if the caller may not read the stream.
+    /// The caller's identity as a reader of a task's stream. `not_found` if the caller may not read
+    /// the stream.
     pub async fn as_reader(
         &self,
         requester: Requester<'_>,
@@ -309,6 +320,7 @@ impl TaskAccess {
             }
             Requester::EndUser(user) => user,
         };
+
         let root = self
             .root_of(self.context.store.task_without_input(id).await?)
             .await?;
@@ -319,7 +331,8 @@ impl TaskAccess {
         }
     }
 
-    /// A result may hold the worker's secrets, so the task's client sees it only if both have one owner.
+    /// A result may hold the worker's secrets, so the task's client sees it only if both have one
+    /// owner.
     pub(crate) async fn may_see_results(
         &self,
         task: &Task,
@@ -329,8 +342,8 @@ impl TaskAccess {
             .await
     }
 
-    /// A task's timeline. A provider does not see what the workers before it have said, and nobody sees the host names
-    /// of another owner's workers.
+    /// A task's timeline. A provider does not see what the workers before it have said, and nobody
+    /// sees the host names of another owner's workers.
     pub async fn timeline_for(
         &self,
         id: TaskId,
@@ -348,12 +361,14 @@ impl TaskAccess {
                 own.insert(Some(agent));
             }
         }
+
         for entry in &mut timeline {
             entry.message.take_if(|_| !roles.contains(&Role::Client));
             entry
                 .worker_name
                 .take_if(|_| !own.contains(&entry.agent_id));
         }
+
         Ok(timeline)
     }
 
@@ -396,7 +411,8 @@ impl TaskAccess {
         }
     }
 
-    /// Whether the task waits to be continued, and this agent or another of its owner has held it last.
+    /// Whether the task waits to be continued, and this agent or another of its owner has held it
+    /// last.
     pub async fn may_replay(&self, task: &Task, agent: AgentId) -> StoreResult<bool> {
         let last = task
             .queue

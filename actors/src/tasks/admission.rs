@@ -43,13 +43,16 @@ impl Admission {
                 .admit_running(task.client_owner, bytes)
                 .await;
         }
+
         let Err(refusal) = self.context.quotas.admit(task.client_owner, bytes).await else {
             return Ok(());
         };
+
         // A repeat stores nothing, and its client has to learn that the task exists.
         let Some(request) = task.payment.request else {
             return Err(refusal);
         };
+
         match self.context.store.task_of_request(request).await {
             Ok(earlier) if task.created_at.ms_since(earlier.created_at) <= KEPT_MS => Ok(()),
             _ => Err(refusal),
@@ -87,14 +90,15 @@ impl Admission {
                 message,
             ));
         }
+
         if !self.settings.verify_capabilities {
             return Ok(());
         }
         require_capabilities(&provider.capabilities, [capability])
     }
 
-    /// Builds a task's payment. The price is held in escrow if the client's account was ever funded or the ledger is
-    /// required.
+    /// Builds a task's payment. The price is held in escrow if the client's account was ever funded
+    /// or the ledger is required.
     async fn payment(
         &self,
         client: &Agent,
@@ -112,7 +116,8 @@ impl Admission {
         self.new_payment(price, price_max, is_held).await
     }
 
-    /// Like [`Self::payment`], but an agreement, `up_to` or a handler's price needs the money in escrow.
+    /// Like [`Self::payment`], but an agreement, `up_to` or a handler's price needs the money in
+    /// escrow.
     pub(crate) async fn payment_to(
         &self,
         provider: Option<&Agent>,
@@ -122,6 +127,7 @@ impl Admission {
         if request.up_to.is_some() {
             self.context.upgrades.require(Feature::Handlers).await?;
         }
+
         let price = request
             .price
             .or(request.up_to)
@@ -134,7 +140,8 @@ impl Admission {
         self.payment(client, price, request.max_price).await
     }
 
-    /// Builds a payment that is held in escrow for any client, as that of a handoff or an agreement is.
+    /// Builds a payment that is held in escrow for any client, as that of a handoff or an agreement
+    /// is.
     pub(crate) async fn held_payment(
         &self,
         price: Option<Amount>,
@@ -158,8 +165,8 @@ impl Admission {
         })
     }
 
-    /// An agreement under which this client may buy. Any agent of its buyer's owner may, because any of them may continue the
-    /// task that has negotiated it.
+    /// An agreement under which this client may buy. Any agent of its buyer's owner may, because
+    /// any of them may continue the task that has negotiated it.
     pub(crate) async fn agreement(
         &self,
         client: &Agent,
@@ -178,6 +185,7 @@ impl Admission {
         if client.id == agreement.provider || !client.shares_owner_with(buyer.id, buyer.owner) {
             return Err(unknown());
         }
+
         agreement
             .document
             .parse()

@@ -121,6 +121,7 @@ impl Announcer {
                 .as_ref()
                 .map_or(0, |output| output.as_bytes().len()),
         );
+
         if let Some(trigger) = task.trigger() {
             if let Some((id, verdict)) = handling::verdict(task) {
                 publish_verdict(&self.context.pubsub, trigger.from_agent_id, id, &verdict);
@@ -129,10 +130,12 @@ impl Announcer {
             self.analytics.record(Event::TaskEnded(task));
             self.news.tell(task, hiring, Change::Ended, by);
         }
+
         channel::ended(&self.context.pubsub, task);
     }
 
-    /// Like `notify_ended`, but loads the hiring first and also publishes handoff and reputation updates.
+    /// Like `notify_ended`, but loads the hiring first and also publishes handoff and reputation
+    /// updates.
     pub(crate) async fn notify_ended_fully(&self, task: &Task, by: Option<AgentId>) {
         let hiring = match task.hiring {
             Some(hiring) => match self.context.store.hiring(hiring).await {
@@ -144,8 +147,10 @@ impl Announcer {
             },
             None => None,
         };
+
         self.notify_ended(task, hiring.as_ref(), by);
         self.notify_handoff(task).await;
+
         // Show the provider's new reputation to its watchers.
         if self.online.contains(task.provider) {
             match self.context.store.agent(task.provider).await {

@@ -1,4 +1,5 @@
-//! Loads what a worker receives with a claim. A worker can also read that without a claim, to check new code against parked tasks.
+//! Loads what a worker receives with a claim. A worker can also read that without a claim, to check
+//! new code against parked tasks.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ impl Assignments {
             .store
             .parked_tasks(agent.id, agent.owner, request)
             .await?;
+
         for task in std::mem::take(&mut page.items) {
             if self.access.may_replay(&task, agent.id).await? {
                 page.items.push(task);
@@ -48,6 +50,7 @@ impl Assignments {
         if !self.access.may_replay(&task, agent).await? {
             return Err(ErrorCode::NotFound.into());
         }
+
         let task = self
             .with_outcome(self.queries.with_input(&task).await?)
             .await?;
@@ -57,6 +60,7 @@ impl Assignments {
             Some(_) => Some(store.step_records(id, 0, false).await?),
             None => None,
         };
+
         let conversation = match task.turn_of() {
             Some(conversation) => store.conversation(conversation).await?,
             None => None,
@@ -77,11 +81,13 @@ impl Assignments {
         }))
     }
 
-    /// A claim as its worker gets it. A large input and the records are loaded only now, so that they do not wait in memory.
+    /// A claim as its worker gets it. A large input and the records are loaded only now, so that
+    /// they do not wait in memory.
     pub async fn of_claim(&self, job: &Job) -> Result<Json, Refusal> {
         let Some(task) = job.task() else {
             return Ok(Json::null());
         };
+
         let whole = self.for_worker(task, job.checkpoint.as_ref()).await?;
         let records = match job.record().and_then(|record| record.recorded) {
             Some(_) => Some(Box::pin(self.context.store.step_records(job.id, 0, false)).await?),
@@ -90,6 +96,7 @@ impl Assignments {
         if records.as_ref().is_some_and(damage::in_records) {
             return Err(self.endings.end_damaged(job.id).await);
         }
+
         Ok(Json::of(&job.assignment().map(|assignment| Assignment {
             task: whole.view(),
             records,
@@ -118,6 +125,7 @@ impl Assignments {
         let Some(ended) = task.cleanup().map(|cleanup| cleanup.task_id) else {
             return Ok(task);
         };
+
         let document = Box::pin(self.ending_document(ended, &task)).await?;
         if let Some(cleanup) = task
             .to_mut()
@@ -127,6 +135,7 @@ impl Assignments {
         {
             cleanup.document = document;
         }
+
         Ok(task)
     }
 
@@ -138,12 +147,14 @@ impl Assignments {
         let Some(record) = ended.queue.as_ref().filter(|record| !record.is_erased) else {
             return Ok(None);
         };
+
         // A deletion cancels a conversation's tasks before it erases them.
         if let Some(conversation) = record.links.conversation
             && store.conversation(conversation).await?.is_none()
         {
             return Ok(None);
         }
+
         // A worker that has left the task must not learn what another owner's worker has answered.
         let may_see = cleanup.client_owner.is_some() && cleanup.client_owner == ended.client_owner
             || self

@@ -28,8 +28,8 @@ pub struct BulkActions {
 }
 
 impl BulkActions {
-    /// Acts on the tasks whose client is the principal's agent, or else its user's; with neither, on everybody's.
-    /// Also returns where the next page begins.
+    /// Acts on the tasks whose client is the principal's agent, or else its user's; with neither,
+    /// on everybody's. Also returns where the next page begins.
     pub async fn apply(
         &self,
         principal: &Principal,
@@ -47,6 +47,7 @@ impl BulkActions {
             admits: Some(action.clone()),
             ..TaskFilter::default()
         };
+
         let page = self
             .context
             .store
@@ -58,20 +59,24 @@ impl BulkActions {
                 },
             )
             .await?;
+
         let mut result = BulkResult {
             matching: page.total,
             done: 0,
             refused: Vec::new(),
             cursor: None,
         };
+
         if is_dry_run {
             return Ok((result, None));
         }
+
         let mut acts = Vec::new();
         // Oldest first, so that retries keep the order of their tasks.
         for task in page.items.into_iter().rev() {
             acts.push(self.act_on(principal, &action, task));
         }
+
         for outcome in futures_util::stream::iter(acts)
             .buffered(AT_ONCE)
             .collect::<Vec<_>>()
@@ -82,6 +87,7 @@ impl BulkActions {
                 Err(refusal) => result.refused.push(refusal),
             }
         }
+
         Ok((result, page.next))
     }
 
@@ -120,6 +126,7 @@ impl BulkActions {
                 }
             }
         };
+
         outcome.map_err(|refusal| BulkRefusal {
             task_id,
             code: refusal.code.reason(),

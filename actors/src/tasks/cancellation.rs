@@ -20,7 +20,8 @@ const AT_ONCE: usize = 100;
 
 pub(crate) const CANCELLED_AT_ONCE: usize = 500;
 
-/// An end user may cancel only such a child. A parent that still waits might take the child's end for a check that has passed.
+/// An end user may cancel only such a child. A parent that still waits might take the child's end
+/// for a check that has passed.
 fn runs_in_background(task: &Task, root: &Task) -> bool {
     task.parent() == Some(root.id) && root.status.is_final()
 }
@@ -50,6 +51,7 @@ impl Cancellation {
                 limit: AT_ONCE,
                 after: None,
             });
+
             while let Some(next) = request {
                 let page = self.context.store.tasks(filter.clone(), next).await?;
                 let cancel = page
@@ -57,6 +59,7 @@ impl Cancellation {
                     .iter()
                     .map(|task| self.endings.finish(task.id, ending.clone(), None, None));
                 let mut refusals = join_all(cancel).await.into_iter().filter_map(Result::err);
+
                 // Any other refusal means that the task has ended by itself.
                 refusals
                     .find(|refusal| refusal.code.retryable())
@@ -67,6 +70,7 @@ impl Cancellation {
                 });
             }
         }
+
         Ok(())
     }
 
@@ -82,7 +86,8 @@ impl Cancellation {
             .await
     }
 
-    /// Like [`Self::cancel`], as a request has it. Repeating one for the descendants finishes what it has begun.
+    /// Like [`Self::cancel`], as a request has it. Repeating one for the descendants finishes what
+    /// it has begun.
     pub async fn withdraw(
         &self,
         requester: Requester<'_>,
@@ -116,6 +121,7 @@ impl Cancellation {
             }
             cancelled => cancelled?,
         };
+
         while self
             .cancel_each(
                 self.context
@@ -125,6 +131,7 @@ impl Cancellation {
             )
             .await?
         {}
+
         Ok(task)
     }
 

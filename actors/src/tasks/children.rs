@@ -32,8 +32,8 @@ use crate::usage::Usage;
 
 const FIELD: &str = "parent_task_id";
 
-/// What the store keeps of a child's idempotency key. It is scoped to the parent and not to the agent, so that any later
-/// attempt finds the same child, and it does not expire.
+/// What the store keeps of a child's idempotency key. It is scoped to the parent and not to the
+/// agent, so that any later attempt finds the same child, and it does not expire.
 pub(super) fn child_key(parent: TaskId, key: &str) -> RequestHash {
     hash(&[b"child", parent.as_bytes(), key.as_bytes()])
 }
@@ -51,7 +51,8 @@ struct Wanted {
     key: Option<RequestHash>,
     /// The record through which a retry or a later try continues an earlier child.
     record: Option<u32>,
-    /// Whether a retry looks for an earlier child by its key too, since a parent may end before it has recorded one.
+    /// Whether a retry looks for an earlier child by its key too, since a parent may end before it
+    /// has recorded one.
     may_continue: bool,
 }
 
@@ -126,6 +127,7 @@ impl Children {
                 may_continue: true,
             }
         };
+
         let created = Box::pin(self.create_all(
             worker,
             parent,
@@ -161,6 +163,7 @@ impl Children {
         for child in wanted {
             prepared.push(self.prepare_child(worker, &parent, child).await);
         }
+
         let new: Vec<&Submission> = prepared
             .iter()
             .flatten()
@@ -171,6 +174,7 @@ impl Children {
             .submit_children(parent.id, &new)
             .await
             .into_iter();
+
         let mut children = Vec::new();
         for (child, key) in prepared.into_iter().zip(keys) {
             children.push(match child {
@@ -188,10 +192,12 @@ impl Children {
                 Err(refusal) => self.after_refusal(key, None, refusal).await,
             });
         }
+
         Ok(children)
     }
 
-    /// Makes the new task of a hiring or a handoff a child of `parent`, on which its client must be working.
+    /// Makes the new task of a hiring or a handoff a child of `parent`, on which its client must be
+    /// working.
     pub(crate) async fn adopt(
         &self,
         worker: &Agent,
@@ -223,6 +229,7 @@ impl Children {
         else {
             return Ok(None);
         };
+
         Ok(Some(
             self.after_refusal(child.payment.request, Some(&child), refusal)
                 .await?
@@ -230,8 +237,9 @@ impl Children {
         ))
     }
 
-    /// A known key gives its child, whatever else the request was refused for. Otherwise, if a budget that waits or asks has
-    /// refused the child, this stops the parent for it, and adds `wait_ms` to the refusal.
+    /// A known key gives its child, whatever else the request was refused for. Otherwise, if a
+    /// budget that waits or asks has refused the child, this stops the parent for it, and adds
+    /// `wait_ms` to the refusal.
     async fn after_refusal(
         &self,
         key: Option<RequestHash>,
@@ -244,6 +252,7 @@ impl Children {
                 existed: true,
             });
         }
+
         if let Some(child) = child.filter(|_| refusal.code == ErrorCode::BudgetSpent)
             && let Some(wait_ms) = Box::pin(self.usage.stop_for_price(child)).await?
         {
@@ -271,7 +280,8 @@ impl Children {
             Some(former) if former.status == TaskStatus::Completed => {
                 Ok(Prepared::Completed(Box::new(former)))
             }
-            // It is marked as cancelled and ends in a moment, or a client has retried it at the same time as its parent.
+            // It is marked as cancelled and ends in a moment, or a client has retried it at the
+            // same time as its parent.
             Some(former) if !former.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(former) => {
                 let mut child = self.build_child(worker, parent, wanted).await?;
@@ -293,7 +303,9 @@ impl Children {
                                 },
                             ));
                         }
-                        // The child may have undone its steps, and nobody can give `from` to an automatic try.
+
+                        // The child may have undone its steps, and nobody can give `from` to an
+                        // automatic try.
                         child.deduct_charges_of(&former);
                         (child.into(), 0)
                     }
@@ -316,8 +328,10 @@ impl Children {
         let Some(newest) = self.context.store.current_retry(child.id).await? else {
             return Ok(Some(child));
         };
+
         let newest = self.stored_child(newest).await?;
-        // A retry under another parent belongs to a second line of work, which a client has asked for with `from`.
+        // A retry under another parent belongs to a second line of work, which a client has asked
+        // for with `from`.
         let is_own = newest.parent() == child.parent()
             || parent
                 .predecessors()
@@ -338,6 +352,7 @@ impl Children {
         let Some((key, record)) = key.zip(parent.queue.as_ref()) else {
             return Ok(None);
         };
+
         for earlier in parent.predecessors() {
             let Some(child) = self.child_of_key(Some(child_key(earlier, key))).await? else {
                 continue;
@@ -345,7 +360,9 @@ impl Children {
             if record.continues.contains(&earlier) {
                 return Ok(Some(child));
             }
-            // With `from`, the records decide which children start anew. A child that no record names was cut short.
+
+            // With `from`, the records decide which children start anew. A child that no record
+            // names was cut short.
             let has_same_target = match wanted.request.capability.as_str() {
                 "" => wanted
                     .request
@@ -364,6 +381,7 @@ impl Children {
                     .await?;
             return Ok(Some(child).filter(|_| was_cut_short));
         }
+
         Ok(None)
     }
 
@@ -375,10 +393,12 @@ impl Children {
         let Some(record) = wanted.record else {
             return Ok(None);
         };
+
         match self.withdrawn_child(parent.id, record).await {
             Ok(None) | Err(StoreError::NotFound) => {}
             found => return Ok(found?),
         }
+
         let Some(id) = self.context.store.former_child(parent.id, record).await? else {
             return Ok(None);
         };
@@ -417,10 +437,12 @@ impl Children {
             .map(|record| record.links.clone())
             .unwrap_or_default();
         ancestors.push(parent.id);
+
         let limit = limit!(self.context.limits, task_depth_max);
         if ancestors.len() >= limit.value {
             return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
         }
+
         let budget_root = parent
             .budget_root()
             .filter(|_| worker.shares_owner_with(parent.client, parent.client_owner));
@@ -450,6 +472,7 @@ impl Children {
         if worker.shares_owner_with(parent.client, parent.client_owner) {
             request.tags = Some(request.tags.unwrap_or_default().inheriting(&parent.tags)?);
         }
+
         // An agent without an owner has no audience but its own pool.
         if worker.owner.is_none()
             && request.audience.is_none()
@@ -458,6 +481,7 @@ impl Children {
         {
             request.provider_agent_id.get_or_insert(worker.id);
         }
+
         let budget_root = parent.budget_root().filter(|_| links.has_budget);
         let span = self.traces.for_child(parent);
         let child = span
@@ -470,6 +494,7 @@ impl Children {
                 .iter()
                 .try_for_each(|(above, _)| own.check_replaces(above))?;
         }
+
         self.admission.admit(&child).await?;
         Ok(child)
     }

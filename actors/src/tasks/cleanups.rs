@@ -42,7 +42,8 @@ impl Cleanups {
             .map(|()| id)
     }
 
-    /// Withdraws a cleanup of a task that the worker holds, even if an earlier worker of the same owner deferred it.
+    /// Withdraws a cleanup of a task that the worker holds, even if an earlier worker of the same
+    /// owner deferred it.
     pub async fn withdraw(
         &self,
         worker: &Agent,
@@ -63,8 +64,9 @@ impl Cleanups {
         }
     }
 
-    /// The change is part of a renewal, so it is stored only while the claim is valid. The limits are checked before that,
-    /// and simultaneous requests can therefore exceed them by their own number.
+    /// The change is part of a renewal, so it is stored only while the claim is valid. The limits
+    /// are checked before that, and simultaneous requests can therefore exceed them by their own
+    /// number.
     async fn apply(
         &self,
         worker: &Agent,
@@ -79,6 +81,7 @@ impl Cleanups {
                 .cleanup_totals(task.id, change.id())
                 .await?,
         )?;
+
         let bytes = change.bytes();
         let wait = Box::new(Wait {
             cleanup: Some(Arc::new(change)),

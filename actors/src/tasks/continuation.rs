@@ -22,7 +22,8 @@ pub struct Continuation {
 }
 
 impl Continuation {
-    /// Lets a new task continue from the records of an ended one. Also returns about how many bytes it copies.
+    /// Lets a new task continue from the records of an ended one. Also returns about how many bytes
+    /// it copies.
     pub(crate) async fn prepare(
         &self,
         mut task: Task,
@@ -66,7 +67,8 @@ impl Continuation {
         ))
     }
 
-    /// A long chain of retries forgets its oldest task. That must neither repeat the task's children nor lose its messages.
+    /// A long chain of retries forgets its oldest task. That must neither repeat the task's
+    /// children nor lose its messages.
     async fn check_nothing_is_forgotten(&self, retry: &Task, old: &Task) -> Result<(), Refusal> {
         const MAX: usize = QueueRecord::PREDECESSORS_MAX;
 

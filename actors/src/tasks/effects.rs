@@ -68,9 +68,11 @@ impl EffectPublisher {
                 .pubsub
                 .publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
         };
+
         if !task.needs_loading() && !damage::in_task(task) {
             return publish(&self.context, task);
         }
+
         let context = self.context.clone();
         let assignments = self.assignments.clone();
         let task = task.clone();
@@ -91,6 +93,7 @@ impl EffectPublisher {
         let Some((claim, task)) = job.work.held().zip(job.task()) else {
             return;
         };
+
         let part = Some(Json::of(&answer.part(by)))
             .filter(|part| part.as_bytes().len() <= ANSWER_BYTES_MAX);
         let payload = Json::of(&Answered {
@@ -99,6 +102,7 @@ impl EffectPublisher {
             answer: part,
             answered_at,
         });
+
         let publish = move |context: &Context| {
             context
                 .pubsub
@@ -107,11 +111,13 @@ impl EffectPublisher {
         if self.context.cluster.is_alone() {
             return publish(&self.context);
         }
+
         let context = self.context.clone();
         let streams = self.streams.clone();
         let task = task.without_input();
         runtime::spawn(async move {
-            // The stream's owner may be another node, and has to append the answer before the worker's next chunk.
+            // The stream's owner may be another node, and has to append the answer before the
+            // worker's next chunk.
             let _stored_anyway = streams.catch_up(&task).await;
             publish(&context);
         });
@@ -125,6 +131,7 @@ impl BatchListener for EffectPublisher {
             .turns
             .iter()
             .for_each(|change| notify_turn(pubsub, change));
+
         for conversation in changes.created.iter().chain(&changes.updated) {
             if conversation.patched_version == conversation.version {
                 notify_changed(pubsub, conversation.id, UPDATED);
@@ -168,12 +175,14 @@ impl BatchListener for EffectPublisher {
                 pubsub.publish_with(&topic, event, || Json::clone(&payload));
             }
         };
+
         // Notifies a named provider's processes that are not in its pool.
         let resend_to_provider = || {
             if policy.is_named && task.status == TaskStatus::Pending {
                 self.send_to_provider(task);
             }
         };
+
         match effect {
             Effect::Due | Effect::Woken | Effect::Admitted => resend_to_provider(),
             Effect::Asked(..) => notify_client(event::TASK_INPUT_NEEDED, &|| {
@@ -212,6 +221,7 @@ impl BatchListener for EffectPublisher {
                         task_payload(task, Side::Client)
                     });
                 }
+
                 if report.percent.is_some() || report.message.is_some() {
                     channel::tell_client(
                         pubsub,

@@ -14,7 +14,8 @@ use crate::runtime::cache::Cache;
 
 const END_USERS_MAX: usize = 65_536;
 
-/// Held until what was admitted is stored. The count for another request of the same user would miss it otherwise.
+/// Held until what was admitted is stored. The count for another request of the same user would
+/// miss it otherwise.
 pub(crate) type Admitted = OwnedMutexGuard<ShareEstimate>;
 
 /// An estimate is locked while its user is counted.
@@ -59,6 +60,7 @@ impl EndUserShares {
                 .await?;
             estimate.set_count(counted, now_ms, self.context.environment.monotonic_ms());
         }
+
         estimate.add(&share, more).map(|()| estimate)
     }
 }

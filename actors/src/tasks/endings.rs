@@ -24,7 +24,8 @@ pub struct Endings {
 }
 
 impl Endings {
-    /// Ends a task. `by` is the acting agent; `provider` is set when acting on behalf of the provider.
+    /// Ends a task. `by` is the acting agent; `provider` is set when acting on behalf of the
+    /// provider.
     ///
     /// # Errors
     /// The task has already ended or been reassigned, or its result is too large.
@@ -39,7 +40,8 @@ impl Endings {
             .await
     }
 
-    /// Like [`Self::finish`], with the worker's claim details. A queued task that fails may stay open for a retry.
+    /// Like [`Self::finish`], with the worker's claim details. A queued task that fails may stay
+    /// open for a retry.
     ///
     /// # Errors
     /// As for [`Self::finish`], or the claim has ended.
@@ -55,6 +57,7 @@ impl Endings {
         if let Some(worker) = provider {
             attach_output(&self.context, worker, task, &ending.document).await?;
         }
+
         if self
             .streams
             .parties(task)
@@ -78,10 +81,12 @@ impl Endings {
                 },
             );
         }
+
         let task = self.streams.finish(task, ending, by, provider).await?;
         if task.queue.is_some() {
             self.ended_beside_queue(task.id).await;
         }
+
         self.announcer.notify_ended_fully(&task, by).await;
         Ok(task)
     }

@@ -1,6 +1,7 @@
 //! Brings events to tasks: from their clients, by their tags, and through their callback URLs.
 //!
-//! An event has a batch of its own, so that its body delays no other task's. That batch stores it and wakes its task.
+//! An event has a batch of its own, so that its body delays no other task's. That batch stores it
+//! and wakes its task.
 
 use std::sync::Arc;
 
@@ -32,11 +33,13 @@ use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{EventFilter, Recipients, StoreResult};
 use crate::queues::SeparateBatches;
 
-/// A batch has so many of the tasks that one event reaches, and no more copies than fit these bytes.
+/// A batch has so many of the tasks that one event reaches, and no more copies than fit these
+/// bytes.
 const BATCH_TASKS_MAX: usize = 100;
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BATCHES_PER_REQUEST: usize = 10;
-/// The store names a task's newest retry, so a further batch is needed only if that is retried in the same moment.
+/// The store names a task's newest retry, so a further batch is needed only if that is retried in
+/// the same moment.
 const FORWARDS_MAX: usize = 4;
 const PREVIEWS_MAX: usize = 100;
 
@@ -67,7 +70,8 @@ pub struct Events {
 }
 
 impl Events {
-    /// Stores an event for a task, or for its retry. The caller has checked the sender's right to it.
+    /// Stores an event for a task, or for its retry. The caller has checked the sender's right to
+    /// it.
     pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
         self.context.upgrades.require(Feature::StepRecords).await?;
         self.context
@@ -89,7 +93,8 @@ impl Events {
             .map_err(|(_, refusal)| refusal)
     }
 
-    /// Stores an event for the next of its recipients. Also returns the id after which a further request goes on.
+    /// Stores an event for the next of its recipients. Also returns the id after which a further
+    /// request goes on.
     pub async fn notify_tagged(
         &self,
         recipients: Recipients,
@@ -98,6 +103,7 @@ impl Events {
     ) -> Result<(NotifyResult, Option<[u8; 16]>), Refusal> {
         let context = &self.context;
         context.upgrades.require(Feature::StepRecords).await?;
+
         // A task and the retry that copies its events may both be listed.
         let key = event.key.unwrap_or_else(|| context.environment.random());
         let event = Arc::new(NewEvent {
@@ -107,6 +113,7 @@ impl Events {
         let bytes = ROW_BYTES + event.bytes();
         let limit = (BATCH_BYTES_MAX / bytes).clamp(1, BATCH_TASKS_MAX);
         let mut result = NotifyResult::default();
+
         for _ in 0..BATCHES_PER_REQUEST {
             let listed = context
                 .store
@@ -115,6 +122,7 @@ impl Events {
             let is_last = listed.len() < limit;
             let mut tasks = Vec::new();
             let mut outcomes = Vec::new();
+
             for (task, owner) in listed {
                 after = *task.as_bytes();
                 match context.quotas.admit_running(owner, bytes).await {
@@ -122,6 +130,7 @@ impl Events {
                     Err(refusal) => outcomes.push(Err((task, refusal))),
                 }
             }
+
             outcomes.extend(self.deliver(tasks, &event).await?);
             outcomes
                 .into_iter()
@@ -130,6 +139,7 @@ impl Events {
                 return Ok((result, None));
             }
         }
+
         Ok((result, Some(after)))
     }
 
@@ -145,7 +155,8 @@ impl Events {
         Box::pin(self.send(&task, event)).await
     }
 
-    /// The secret of a task's callback URL, for its worker. It is the same in every attempt, and in a retry.
+    /// The secret of a task's callback URL, for its worker. It is the same in every attempt, and in
+    /// a retry.
     pub async fn callback_secret(
         &self,
         worker: AgentId,
@@ -158,6 +169,7 @@ impl Events {
         let context = &self.context;
         context.upgrades.require(Feature::StepRecords).await?;
         context.quotas.add(task.client_owner, ROW_BYTES);
+
         let new = Secret::generate_callback(context.environment.random());
         let limit = limit!(context.limits, callbacks_per_task_max);
         context
@@ -183,6 +195,7 @@ impl Events {
             .store
             .task_events(task.id, task.status, filter)
             .await?;
+
         let is_worker = matches!(inspector, Inspector::Agent(agent) if agent == task.provider && agent != NOBODY);
         if is_worker
             && events
@@ -192,6 +205,7 @@ impl Events {
         {
             return Err(self.endings.end_damaged(task.id).await);
         }
+
         let may_see = is_worker || self.may_see_callbacks(task, &events, inspector).await?;
         Ok(events
             .into_iter()
@@ -233,6 +247,7 @@ impl Events {
             if tasks.is_empty() {
                 break;
             }
+
             let events = tasks
                 .iter()
                 .map(|task| (*task, Event::Deliver(event.clone())))
@@ -244,6 +259,7 @@ impl Events {
             .await?;
             let answers = std::mem::take(&mut tasks).into_iter().zip(result.answers);
             outcomes.extend(answers.filter_map(|(task, answer)| Some(Err((task, answer.err()?)))));
+
             for Delivery {
                 task,
                 provider,
@@ -259,6 +275,7 @@ impl Events {
                         continue;
                     }
                 };
+
                 // Also for a repeat, whose first try may have been stored by a node that died.
                 if provider != NOBODY {
                     let payload = Json::of(&json!({ "task_id": task, "name": event.name }));
@@ -266,6 +283,7 @@ impl Events {
                         .pubsub
                         .publish(&agent_topic(provider), TASK_EVENT, payload);
                 }
+
                 outcomes.push(Ok(EventReceipt {
                     task_id: task,
                     number,
@@ -273,6 +291,7 @@ impl Events {
                 }));
             }
         }
+
         if tasks.is_empty() {
             Ok(outcomes)
         } else {

@@ -63,12 +63,14 @@ impl TaskFactory {
                  outside the conversation";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
+
         let is_filled_in = agreement.is_some() || request.capability.is_empty();
         let loaded = if is_filled_in {
             Box::pin(self.fill_in(client, &mut request)).await?
         } else {
             None
         };
+
         request.check(&self.context.limits)?;
         if request.limits_prices() {
             self.context.upgrades.require(Feature::PaidWork).await?;
@@ -77,6 +79,7 @@ impl TaskFactory {
             // An older node would not pass them on to children and retries.
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
+
         let is_own_child =
             request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
         let provider = if is_own_child {
@@ -90,6 +93,7 @@ impl TaskFactory {
             )
             .await?
         };
+
         provider.iter().try_for_each(|provider| {
             self.admission
                 .require_capabilities(provider, &request.capability)
@@ -102,20 +106,24 @@ impl TaskFactory {
             request: key,
             ..payment
         };
+
         let now = self.context.environment.now();
         let mut terms = QueueRecord::requested(&request, client.owner, now)?;
         let mut task = Task {
             payment,
             ..self.new_task(client, request, now)
         };
+
         if let Some(links) = links {
             terms
                 .get_or_insert_with(|| QueueRecord::named(task.provider, now, None))
                 .links = links;
         }
+
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
         }
+
         provider
             .iter()
             .try_for_each(|provider| self.admission.require_price(provider, &task))?;
@@ -139,6 +147,7 @@ impl TaskFactory {
         let Some(provider) = request.provider_agent_id.filter(|id| *id != client.id) else {
             return Ok(None);
         };
+
         let provider = self.admission.provider(client, provider).await?;
         if let ("", [only]) = (
             request.capability.as_str(),
@@ -146,6 +155,7 @@ impl TaskFactory {
         ) {
             request.capability.clone_from(only);
         }
+
         agreement
             .iter()
             .try_for_each(|agreement| request.check_discount(agreement, &provider.handlers))?;
@@ -166,6 +176,7 @@ impl TaskFactory {
             .held_payment(request.price, request.max_price)
             .await?;
         request.provider_agent_id.ok_or(ErrorCode::Internal)?;
+
         // The recipient accepts or declines a handoff explicitly, so no pool may claim it yet.
         Ok(Task {
             payment,
@@ -187,7 +198,8 @@ impl TaskFactory {
         }
     }
 
-    /// Default terms for a task with a named provider and no deadline; `None` without a default deadline.
+    /// Default terms for a task with a named provider and no deadline; `None` without a default
+    /// deadline.
     pub(crate) fn usual_terms(
         &self,
         provider: AgentId,
@@ -218,6 +230,7 @@ impl TaskFactory {
                 }
             }
         }
+
         self.queues.quota.admit(position::quota_key(task)).await?;
         let usual = self
             .usual_terms(task.provider, asked.available_at)

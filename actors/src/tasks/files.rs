@@ -61,7 +61,8 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// A backend that names a user has only that user's rights, since it passes on what their page has sent.
+    /// A backend that names a user has only that user's rights, since it passes on what their page
+    /// has sent.
     fn party(&self) -> FileParty {
         let ConversationOwner {
             client,
@@ -115,6 +116,7 @@ impl TaskFiles {
             ),
             None => None,
         };
+
         let quotas = &self.context.quotas;
         if uploader.is_for_task {
             quotas
@@ -123,6 +125,7 @@ impl TaskFiles {
         } else {
             quotas.admit(uploader.quota_owner, bytes as usize).await?;
         }
+
         Ok(admitted)
     }
 
@@ -151,6 +154,7 @@ impl TaskFiles {
             .await?;
         let mut upload = self.files.begin(&uploader.owner, new).await?;
         drop(admitted);
+
         let stored = Box::pin(self.receive(uploader, &mut upload, declared, body)).await;
         if stored.is_err() {
             CLEANUPS.note(Box::pin(upload.abandon()).await);
@@ -175,10 +179,12 @@ impl TaskFiles {
             }
             upload.push(&bytes).await?;
         }
+
         upload.finish().await
     }
 
-    /// Stores a file for the task that a worker holds. Like all output, it belongs to the client of the task's root.
+    /// Stores a file for the task that a worker holds. Like all output, it belongs to the client of
+    /// the task's root.
     pub async fn upload_for_task(
         &self,
         worker: &Agent,
@@ -192,6 +198,7 @@ impl TaskFiles {
             client: root.client,
             external_client: root.external_client,
         };
+
         let uploader = Uploader {
             owner,
             quota_owner: root.client_owner,
@@ -199,6 +206,7 @@ impl TaskFiles {
             is_for_task: true,
         };
         let file = Box::pin(self.upload(&uploader, new, body)).await?;
+
         // The task may have ended meanwhile, and lost its content.
         self.access.held_task(worker, task.id, "task_id").await?;
         attach(
@@ -211,7 +219,8 @@ impl TaskFiles {
         .map(|()| file)
     }
 
-    /// Stores the content of a `data:` URL, unless its owner has it already. Without a name, any name will do.
+    /// Stores the content of a `data:` URL, unless its owner has it already. Without a name, any
+    /// name will do.
     pub async fn store_inline(
         &self,
         uploader: &Uploader<'_>,
@@ -229,6 +238,7 @@ impl TaskFiles {
             media_type,
             size: Some(content.len() as u64),
         };
+
         let file = match self
             .files
             .reuse(&uploader.owner, &new, &content, sameness)
@@ -240,13 +250,15 @@ impl TaskFiles {
                     .await?
             }
         };
+
         Ok(Reference {
             file: file.id,
             inline: Some(header),
         })
     }
 
-    /// Replaces the inline files of a turn with references, and likewise the signed addresses that a page sends back.
+    /// Replaces the inline files of a turn with references, and likewise the signed addresses that
+    /// a page sends back.
     pub(crate) async fn store_attachments(
         &self,
         uploader: &Uploader<'_>,
@@ -271,7 +283,8 @@ impl TaskFiles {
     ) -> Result<Option<Reference>, Refusal> {
         let url = part.string("url").unwrap_or_default();
         if let Some(inline) = DataUrl::to_store(&url) {
-            // Until the last older node has gone, the file stays in its turn. So does one above a lowered limit.
+            // Until the last older node has gone, the file stays in its turn. So does one above a
+            // lowered limit.
             let fits = self.check_file_size(inline.content.len() as u64).is_ok();
             if !fits || !self.context.upgrades.allows(Feature::Files).await? {
                 return Ok(None);
@@ -281,14 +294,17 @@ impl TaskFiles {
                 .await
                 .map(Some);
         }
+
         let Some(id) = self.files.signer.file_of(&url) else {
             return Ok(None);
         };
+
         let file = self
             .context
             .store
             .file(id, Some(uploader.party().into()))
             .await?;
+
         // A released worker has got this file inline in the turn that the page repeats.
         Ok(file.map(|file| Reference {
             file: id,
@@ -305,11 +321,13 @@ impl TaskFiles {
         let Some(name) = &owner.external_client else {
             return Ok(());
         };
+
         let files = files_in(document);
         let limit = limit!(self.context.limits, files_per_task_max);
         if files.len() > limit.value {
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
+
         for id in files {
             let reader = FileParty::EndUser(owner.client, name.clone()).into();
             self.context
@@ -318,6 +336,7 @@ impl TaskFiles {
                 .await?
                 .ok_or_else(|| unreadable(id))?;
         }
+
         Ok(())
     }
 
@@ -327,6 +346,7 @@ impl TaskFiles {
         if files.is_empty() {
             return Ok(());
         }
+
         let attaching = async {
             let client = FileParty::Agent(task.client);
             let reader = match task.parent() {
@@ -352,6 +372,7 @@ impl TaskFiles {
         if files.is_empty() {
             return Ok(());
         }
+
         attach(
             &self.context,
             retry.id,
@@ -361,7 +382,8 @@ impl TaskFiles {
         .await
     }
 
-    /// A file that the caller may read, by itself or as the worker of `task`. Otherwise `not_found`.
+    /// A file that the caller may read, by itself or as the worker of `task`. Otherwise
+    /// `not_found`.
     pub async fn readable(
         &self,
         requester: Requester<'_>,
@@ -375,6 +397,7 @@ impl TaskFiles {
                 &self.access.with_history_for(requester, task).await?,
             );
         }
+
         Ok(self
             .context
             .store
@@ -399,9 +422,11 @@ impl TaskFiles {
                 agent == file.client && Some(name) == file.external_client
             }
         };
+
         if !is_owner {
             return Err(ErrorCode::Forbidden.into());
         }
+
         if self
             .files
             .erase(FileSelection::Unattached(id), vec![file.client])
@@ -411,6 +436,7 @@ impl TaskFiles {
             let message = "this file is attached to a task. To delete the file, delete that task or its conversation";
             return Err(Refusal::saying(ErrorCode::ErasureBlocked, message));
         }
+
         Ok(self.context.journals.clear().await?)
     }
 }

@@ -1,11 +1,12 @@
-//! Handoffs: preparing the task that comes with a `task_handoff` message, and handling the recipient's answer.
+//! Handoffs: preparing the task that comes with a `task_handoff` message, and handling the
+//! recipient's answer.
 //!
-//! Accepting or declining settles the message. A decline is stored first and the stream's owner then cancels the task;
-//! a sweep finishes the cancellation if a node crashes in between.
+//! Accepting or declining settles the message. A decline is stored first and the stream's owner
+//! then cancels the task; a sweep finishes the cancellation if a node crashes in between.
 //!
-//! Rejecting the message declines the handoff in the same transaction. So does its expiry without an answer or any
-//! work, so a silent recipient cannot hold the sender's money forever. A recipient that starts work without answering
-//! keeps the task.
+//! Rejecting the message declines the handoff in the same transaction. So does its expiry without
+//! an answer or any work, so a silent recipient cannot hold the sender's money forever. A recipient
+//! that starts work without answering keeps the task.
 
 use std::sync::Arc;
 
@@ -46,8 +47,8 @@ impl Handoffs {
     /// Builds the task and handoff to be stored with a message.
     ///
     /// # Errors
-    /// The payload is invalid; the recipient is the sender, is inactive or lacks a required capability; a referenced
-    /// task is not the sender's; the price exceeds the sender's maximum.
+    /// The payload is invalid; the recipient is the sender, is inactive or lacks a required
+    /// capability; a referenced task is not the sender's; the price exceeds the sender's maximum.
     pub(crate) async fn prepare(&self, sent: &NewMessage) -> Result<(Task, Handoff), Refusal> {
         let message = &sent.message;
         let store = &self.context.store;
@@ -60,13 +61,14 @@ impl Handoffs {
         if recipient.status != AgentStatus::Active {
             return Err(ErrorCode::AgentUnavailable.into());
         }
+
         request.check_recipient(&recipient.capabilities)?;
         let mut named = None;
         let mut parent = None;
         for (field, id) in request.tasks() {
             let task = self.task_of(message.from, field, id).await?;
-            // Any other parent is only a label. A sender may hand off work that it has completed or failed, but must not
-            // get around a budget that way.
+            // Any other parent is only a label. A sender may hand off work that it has completed or
+            // failed, but must not get around a budget that way.
             let has_ended = matches!(task.status, TaskStatus::Completed | TaskStatus::Failed);
             let spends_budget = request.price.is_some() && task.budget_root().is_some();
             if request.parent_task_id == Some(id)
@@ -75,13 +77,17 @@ impl Handoffs {
             {
                 parent = Some(id);
             }
+
             if request.task_id == Some(id) {
                 named = Some(task);
             }
         }
+
         let new = request.new_task(recipient.id, named.as_ref(), limits)?;
         let mut task = self.factory.paid_ahead(&sender, new).await?;
-        // A duplicate stores no task, and gets its receipt whatever has become of the parent and its budget.
+
+        // A duplicate stores no task, and gets its receipt whatever has become of the parent and
+        // its budget.
         if let Some(parent) = parent
             && self.context.upgrades.allows(Feature::PaidWork).await?
             && !self.is_duplicate(sent).await?
@@ -91,6 +97,7 @@ impl Handoffs {
                 .iter_mut()
                 .for_each(|record| record.handoff = Some(HandoffStage::Offered));
         }
+
         self.admission.require_price(&recipient, &task)?;
         self.task_files.attach_input(&task).await?;
         let mut handoff = request.handoff(
@@ -100,6 +107,7 @@ impl Handoffs {
             recipient.id,
             message.inserted_at,
         );
+
         if recipient.handlers.terms(&task.capability).handoffs {
             handoff.accept_for_handler(&mut task, limits);
         }
@@ -135,6 +143,7 @@ impl Handoffs {
         if task.parent().is_none() {
             return Ok(store.create_handoff(new, task, handoff).await?);
         }
+
         let origin = ChildOrigin::Handoff(Box::new((new.clone(), handoff)));
         let Err(refusal) = self.children.submit_adopted(task, origin).await else {
             return Ok(Accepted::New);
@@ -142,6 +151,7 @@ impl Handoffs {
         if !self.is_duplicate(&new).await? {
             return Err(refusal);
         }
+
         Ok(store
             .accept_messages(vec![new])
             .await?
@@ -170,6 +180,7 @@ impl Handoffs {
             );
             publish_handoff(&self.context.pubsub, handoff, task);
         }
+
         if task.parent().is_none() {
             self.announcer.notify_created(task);
         }
@@ -212,6 +223,7 @@ impl Handoffs {
             }
             Err(error) => return Err(error.into()),
         };
+
         match (answer, &changed) {
             (Answer::Accept, Some(handoff)) => {
                 publish_handoff(&self.context.pubsub, handoff, &task);
@@ -223,6 +235,7 @@ impl Handoffs {
                     .await?
             }
         }
+
         Ok(changed.is_some())
     }
 
@@ -237,6 +250,7 @@ impl Handoffs {
                 .handoff_cancelled(handoff.message)
                 .await?);
         }
+
         let ending = Ending::cancelled(handoff.reason.as_deref());
         match self
             .endings
@@ -252,6 +266,7 @@ impl Handoffs {
                 ) => {}
             Err(refusal) => return Err(refusal),
         }
+
         self.context
             .store
             .handoff_cancelled(handoff.message)

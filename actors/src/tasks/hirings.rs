@@ -35,7 +35,8 @@ pub struct Hirings {
 }
 
 impl Hirings {
-    /// Creates a hiring and its task. The hiring fails if the agent is offline, unless the request sets `queue`.
+    /// Creates a hiring and its task. The hiring fails if the agent is offline, unless the request
+    /// sets `queue`.
     ///
     /// # Errors
     /// As for `Submitter::create`; the price is the agent's, unless the request names one.
@@ -55,6 +56,7 @@ impl Hirings {
             let message = "cannot be used when you hire an agent. To use this field, create a task with POST /api/v1/tasks";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
+
         let parent = request.parent_task_id;
         let queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
@@ -65,11 +67,13 @@ impl Hirings {
             .or(Some(agent.default_price()));
         let request = TaskRequest { price, ..request };
         request.check(&self.context.limits)?;
+
         let agent = self.admission.provider(client, agent.id).await?;
         if !agent.capabilities.is_empty() {
             self.admission
                 .require_capabilities(&agent, &request.capability)?;
         }
+
         self.await_return(&agent, queue).await;
         let now = self.context.environment.now();
         let id = HiringId::new(now, self.context.environment.id_entropy());
@@ -81,6 +85,7 @@ impl Hirings {
             request: key,
             ..payment
         };
+
         let mut task = Task {
             hiring: Some(id),
             payment,
@@ -89,6 +94,7 @@ impl Hirings {
         if let Some(parent) = parent {
             Box::pin(self.children.adopt(client, parent, &mut task)).await?;
         }
+
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
         self.fail_if_absent(&mut task, queue);
@@ -103,6 +109,7 @@ impl Hirings {
             created_at: task.created_at,
             updated_at: task.created_at,
         };
+
         let earlier = if parent.is_some() {
             Box::pin(
                 self.children
@@ -117,10 +124,12 @@ impl Hirings {
                 .await;
             self.submitter.created_earlier(&task, stored).await?
         };
+
         if let Some(made) = earlier {
             let hiring = made.hiring.ok_or(ErrorCode::Internal)?;
             return Ok((self.context.store.hiring(hiring).await?, made));
         }
+
         self.announcer.notify_submitted(&task, Some(&hiring));
         Ok((hiring, task))
     }
@@ -141,12 +150,14 @@ impl Hirings {
             let message = "this endpoint cannot retry a child task. Use POST /api/v1/tasks/<id>/retry instead";
             return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
         }
+
         let agent = self.admission.provider(client, hiring.agent).await?;
         self.await_return(&agent, queue).await;
         let payment = self
             .admission
             .payment_to(Some(&agent), client, &old.payment_request())
             .await?;
+
         let now = self.context.environment.now();
         let terms = self.factory.usual_terms(old.provider, now);
         let mut task = Task {
@@ -157,6 +168,7 @@ impl Hirings {
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
         self.fail_if_absent(&mut task, queue);
+
         let hiring = self
             .context
             .store
@@ -170,7 +182,8 @@ impl Hirings {
         Ok((hiring, task))
     }
 
-    /// Waits for an agent that has just lost its connection: its node was restarted, or its network changed.
+    /// Waits for an agent that has just lost its connection: its node was restarted, or its network
+    /// changed.
     async fn await_return(&self, agent: &Agent, queue: bool) {
         let is_missing = || !queue && !self.online.contains(agent.id);
         while is_missing()

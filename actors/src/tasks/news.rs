@@ -1,8 +1,10 @@
-//! Notifies agents and users of task events on their own topics, and replays missed events when they reconnect.
+//! Notifies agents and users of task events on their own topics, and replays missed events when
+//! they reconnect.
 //!
-//! A notification counts as received once its connection shows a later sign of life. That position is tracked per agent
-//! or user, across connections, and stored periodically. Missed events are derived from it and the task records. So a
-//! half-open connection, a killed node or a long absence loses no notification, and a received one is not repeated.
+//! A notification counts as received once its connection shows a later sign of life. That position
+//! is tracked per agent or user, across connections, and stored periodically. Missed events are
+//! derived from it and the task records. So a half-open connection, a killed node or a long absence
+//! loses no notification, and a received one is not repeated.
 
 mod feed;
 
@@ -74,7 +76,8 @@ impl News {
         })
     }
 
-    /// Notifies everyone affected by a task change. `ended_by` is the agent that ended the task, if any.
+    /// Notifies everyone affected by a task change. `ended_by` is the agent that ended the task, if
+    /// any.
     pub(crate) fn tell(
         &self,
         task: &Task,
@@ -105,7 +108,8 @@ impl News {
         Joined::new(self, reader, outlet, life).await
     }
 
-    /// The default position for a reader without a cursor: when it was last seen, or now if it never was.
+    /// The default position for a reader without a cursor: when it was last seen, or now if it
+    /// never was.
     #[must_use]
     pub fn heard_until(&self, last_seen_at: Option<Timestamp>) -> Timestamp {
         last_seen_at.unwrap_or_else(|| self.context.environment.now())
@@ -115,8 +119,10 @@ impl News {
         let read_at = self.context.environment.now();
         let kept_ms = i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
         let oldest = read_at.plus_ms(-kept_ms);
-        // Read the in-memory cursor both before and after the query: a reader that reconnects right after its first
-        // join has no stored cursor yet, and the in-memory one is dropped once stored.
+
+        // Read the in-memory cursor both before and after the query: a reader that reconnects right
+        // after its first join has no stored cursor yet, and the in-memory one is dropped once
+        // stored.
         let here = || {
             self.marks
                 .lock()
@@ -130,6 +136,7 @@ impl News {
             .store
             .task_news(reader, until, oldest, MISSED_MAX)
             .await?;
+
         let is_kept = stored.is_some();
         let known = stored
             .into_iter()
@@ -150,7 +157,8 @@ impl News {
         })
     }
 
-    /// Registers a join with the reader's cursor. `is_kept`: whether the store already has a cursor.
+    /// Registers a join with the reader's cursor. `is_kept`: whether the store already has a
+    /// cursor.
     fn begin(&self, reader: Owner, heard: NoticeCursor, is_kept: bool) {
         let mut marks = self.marks.lock();
         match marks.entry(reader) {
@@ -202,6 +210,7 @@ impl News {
                 .map(|(reader, _)| *reader)
                 .collect()
         };
+
         for some in changed.chunks(MARKS_AT_ONCE) {
             let new: Vec<(Owner, NoticeCursor)> = {
                 let marks = self.marks.lock();
@@ -213,6 +222,7 @@ impl News {
                 .store
                 .note_news_heard(&self.node, new.clone())
                 .await?;
+
             let mut marks = self.marks.lock();
             for (reader, stored) in new {
                 let Some(mark) = marks.get_mut(&reader) else {
@@ -225,6 +235,7 @@ impl News {
                 }
             }
         }
+
         Ok(())
     }
 }

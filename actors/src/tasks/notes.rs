@@ -47,12 +47,14 @@ impl Notes {
         } else {
             self.context.quotas.add(task.client_owner, bytes);
         }
+
         let limit = limit!(self.context.limits, notes_per_task_max);
         self.context
             .store
             .add_note(task.id, note.clone(), limit.value)
             .await
             .map_err(|error| error.at(limit))?;
+
         if agent != Some(task.provider)
             && task
                 .queue
@@ -61,6 +63,7 @@ impl Notes {
         {
             self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
         }
+
         // The task may have been parked since it was read, so its state does not decide this.
         if task.queue.is_some() && !task.status.is_final() && is_steering(task, &note) {
             self.queues
@@ -68,11 +71,13 @@ impl Notes {
                 .apply(task.id, WorkEvent::Signal(Signal::Steered))
                 .await?;
         }
+
         self.notify_note(task, &note).await?;
         Ok(note)
     }
 
-    /// The notes of the client's side that answered no question, including those for the tasks that this one continues.
+    /// The notes of the client's side that answered no question, including those for the tasks that
+    /// this one continues.
     pub async fn steering(&self, id: TaskId) -> Result<Vec<Note>, Refusal> {
         let mut notes = self.list(id).await?;
         // Read second, so that it knows of every note that was an answer.
@@ -108,6 +113,7 @@ impl Notes {
             from_user_id: user,
             ..
         } = *note;
+
         // The user's id is disclosed only to that user's own agents.
         let message = |user: Option<UserId>| {
             Json::of(&json!({
@@ -119,6 +125,7 @@ impl Notes {
                 "inserted_at": note.inserted_at,
             }))
         };
+
         let providers_owner = match user.filter(|_| task.provider != NOBODY) {
             Some(_) => self.context.store.agent(task.provider).await?.owner,
             None => None,
@@ -126,6 +133,7 @@ impl Notes {
         if let Some(agent) = agent {
             self.analytics.record(Event::MessageSent(agent));
         }
+
         for (party, owner) in [
             (task.client, task.client_owner),
             (task.provider, providers_owner),
@@ -138,6 +146,7 @@ impl Notes {
                     .publish(&agent_topic(party), event::NEW_MESSAGE, told);
             }
         }
+
         if let Some(owner) = task.client_owner.filter(|owner| Some(*owner) != user) {
             self.context
                 .pubsub

@@ -24,6 +24,7 @@ impl TaskQueries {
         if !task.lacks_input() {
             return Ok(Cow::Borrowed(task));
         }
+
         let input = if task.input_omitted {
             self.context.store.task(task.id).await?.input
         } else {
@@ -38,7 +39,8 @@ impl TaskQueries {
         .map(Cow::Owned)
     }
 
-    /// A page of tasks with their inputs as those were sent. It ends early once their files have filled it.
+    /// A page of tasks with their inputs as those were sent. It ends early once their files have
+    /// filled it.
     pub async fn with_inputs(&self, stored: Page<Task>) -> Result<Page<Task>, Refusal> {
         let mut page = Page {
             items: Vec::new(),
@@ -56,6 +58,7 @@ impl TaskQueries {
             }
             page.items.push(task);
         }
+
         Ok(page)
     }
 

@@ -54,6 +54,7 @@ impl Reassignment {
                 format!("this task cannot be reassigned, because {reason}"),
             ));
         }
+
         let provider = self.admission.provider(client, provider).await?;
         self.admission
             .require_capabilities(&provider, &before.capability)?;
@@ -63,8 +64,10 @@ impl Reassignment {
             None => self.streams.reassign(task, provider.id, client.id).await?,
         };
         self.queues.hints.provider_named(task.provider);
+
         // Unconditional: `before` may be stale, and a replaced provider must stop receiving events.
         channel::reassigned(&self.context.pubsub, &task);
+
         // The reassignment above has already notified the previous provider.
         if !task.is_withheld() {
             let told = task_payload(&*self.queries.with_input(&task).await?, Side::Provider);
@@ -72,6 +75,7 @@ impl Reassignment {
                 .pubsub
                 .publish(&agent_topic(task.provider), event::TASK_CREATED, told);
         }
+
         if before.provider != task.provider {
             self.announcer.notify_handoff(&task).await;
             self.analytics.record(Event::TaskReassigned(&task));
@@ -92,6 +96,7 @@ impl Reassignment {
                 )
                 .await?,
         )?;
+
         if ![NOBODY, provider].contains(&before.provider) {
             self.context.pubsub.publish(
                 &agent_topic(before.provider),
@@ -99,6 +104,7 @@ impl Reassignment {
                 task_payload(&task, Side::Provider),
             );
         }
+
         Ok(task)
     }
 }

@@ -54,6 +54,7 @@ impl Replies {
                 NOT_OPEN,
             ));
         }
+
         if request.options.is_some() && !task.has_message() {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -61,6 +62,7 @@ impl Replies {
                 "is allowed only for a conversation turn. Omit the `options` field for this task",
             ));
         }
+
         request.is_forwarded = matches!(requester, Requester::Forwarded(..));
         let mut admitted = None;
         if let Requester::EndUser(user) = requester {
@@ -74,6 +76,7 @@ impl Replies {
                 admitted = Some(self.end_user_shares.admit(user, more).await?);
             }
         }
+
         if let Some(options) = &request.options {
             let input = TurnInput {
                 options: Some(options.clone()),
@@ -81,6 +84,7 @@ impl Replies {
             };
             input.check_size("options", &self.context.limits)?;
         }
+
         let questions: Vec<&str> = request
             .answers
             .iter()
@@ -95,7 +99,8 @@ impl Replies {
         })
     }
 
-    /// As whom a task's client answers these questions. To a descendant that another owner has hired, it is no owner.
+    /// As whom a task's client answers these questions. To a descendant that another owner has
+    /// hired, it is no owner.
     async fn respondent_to(
         &self,
         requester: Requester<'_>,
@@ -116,6 +121,7 @@ impl Replies {
             .filter(|id| !is_for_anybody(id))
             .filter_map(|id| asking_task(id))
             .collect();
+
         for asking in asking_tasks {
             let asking = match self.context.store.task_without_input(asking).await {
                 Err(StoreError::NotFound) => continue,
@@ -127,10 +133,12 @@ impl Replies {
                 return Ok(Respondent::Client);
             }
         }
+
         Ok(requester.respondent())
     }
 
-    /// Checks every open question that a message could answer, because another request may answer the first one.
+    /// Checks every open question that a message could answer, because another request may answer
+    /// the first one.
     async fn authority_of(
         &self,
         requester: Requester<'_>,
@@ -143,6 +151,7 @@ impl Replies {
         let Some(record) = &task.queue else {
             return Ok(authority);
         };
+
         let mut by_asking_task: HashMap<_, Vec<&str>> = HashMap::new();
         for question in record.waits.text_questions() {
             if question.admits(authority.respondent) && !authority.may_answer(question) {
@@ -152,6 +161,7 @@ impl Replies {
                     .push(&question.id);
             }
         }
+
         for questions in by_asking_task.into_values() {
             if self.respondent_to(requester, task, &questions).await? == Respondent::Owner {
                 authority
@@ -159,10 +169,12 @@ impl Replies {
                     .extend(questions.into_iter().map(str::to_owned));
             }
         }
+
         Ok(authority)
     }
 
-    /// Writes to a task's other parties. A client's message also answers an `input` question, or steers a turn.
+    /// Writes to a task's other parties. A client's message also answers an `input` question, or
+    /// steers a turn.
     pub async fn send_message(
         &self,
         requester: Requester<'_>,
@@ -184,6 +196,7 @@ impl Replies {
                     "this end user is not allowed to use the capability or agent that handles this turn",
                 ));
             }
+
             drop(
                 self.end_user_shares
                     .admit(
@@ -196,6 +209,7 @@ impl Replies {
                     .await?,
             );
         }
+
         let user = match requester {
             Requester::Account(principal) | Requester::Forwarded(principal, _) => principal.user,
             Requester::EndUser(_) => None,
@@ -208,6 +222,7 @@ impl Replies {
                 .add(&task, requester.agent(), user, content)
                 .await;
         }
+
         let note = self.notes.new_note(requester.agent(), user, content)?;
         let authority = self.authority_of(requester, &task).await?;
         let terms = if let Requester::EndUser(user) = requester {
@@ -215,6 +230,7 @@ impl Replies {
         } else {
             SenderTerms::default()
         };
+
         // The turn that the message may become cannot be refused later.
         terms
             .tags

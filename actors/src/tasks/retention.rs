@@ -17,8 +17,8 @@ use crate::queues::Queues;
 use crate::runtime::pacing::Pacer;
 use crate::settings::TaskSettings;
 
-/// Tasks deleted in one transaction. Few, so that no request waits long behind the transaction; more only if tasks end
-/// faster than they are deleted.
+/// Tasks deleted in one transaction. Few, so that no request waits long behind the transaction;
+/// more only if tasks end faster than they are deleted.
 const BATCH_MIN: usize = 32;
 const BATCH_MAX: usize = 2_048;
 /// A node on which no task has ended for this long counts as idle.
@@ -44,6 +44,7 @@ impl Retention {
         if !self.context.upgrades.allows(Feature::Waits).await? {
             return Ok(());
         }
+
         self.context.store.index_responses().await?;
         let run = self.context.expiry.begin(Expiry::Tasks);
         while self.purge_once(now.plus_ms(-kept_ms), stop).await? {}
@@ -70,21 +71,25 @@ impl Retention {
             if ended > 0 {
                 busy_until_ms = now_ms + IDLE_MS;
             }
+
             // Pauses serve nobody on an idle node, and a node that falls behind cannot afford them.
             if now_ms > busy_until_ms || limit == BATCH_MAX {
                 pacer.skip_pause();
             }
+
             let Some(batch) = pacer
                 .run(self.context.store.expire_tasks(ended_before, after, limit))
                 .await?
             else {
                 break;
             };
+
             self.notify_deleted(&batch.deleted);
             has_deleted |= !batch.deleted.is_empty();
             has_spared |= batch.has_spared;
             after = batch.next;
         }
+
         Ok(has_deleted && has_spared)
     }
 

@@ -44,11 +44,13 @@ pub struct Retries {
 impl Retries {
     /// Resubmits a task with the same content and terms. A turn's retry is a new branch beside it.
     ///
-    /// Without `from`, a task that already has a retry gets no second one, which would repeat that retry's steps.
-    /// The call returns the existing retry, or retries that one if it has failed too.
+    /// Without `from`, a task that already has a retry gets no second one, which would repeat that
+    /// retry's steps. The call returns the existing retry, or retries that one if it has failed
+    /// too.
     ///
     /// # Errors
-    /// The task has another status, or `from` does not fit its steps; otherwise as for `Submitter::create`.
+    /// The task has another status, or `from` does not fit its steps; otherwise as for
+    /// `Submitter::create`.
     pub async fn retry(
         &self,
         client: &Agent,
@@ -62,9 +64,11 @@ impl Retries {
                 old.status.as_str(),
             ));
         }
+
         if request.from.is_some() {
             return Box::pin(self.create(client, old, request, key)).await;
         }
+
         let requested = old.id;
         let newest = self.current_retry(old).await?;
         let id = newest.id;
@@ -74,10 +78,13 @@ impl Retries {
                 existed: true,
             });
         }
-        // Simultaneous requests share this key, so the store accepts one of them. Older nodes use it for bulk retries.
+
+        // Simultaneous requests share this key, so the store accepts one of them. Older nodes use
+        // it for bulk retries.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
-            // With `from`, a retry of the requested task would repeat the steps that its retries have completed.
+            // With `from`, a retry of the requested task would repeat the steps that its retries
+            // have completed.
             if id != requested && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
@@ -95,12 +102,14 @@ impl Retries {
         let Some(id) = self.context.store.current_retry(task.id).await? else {
             return Ok(task);
         };
+
         let reason = match self.context.store.task(id).await {
             Ok(retry) if retry.client == task.client => return Ok(retry),
             Ok(_) => "belongs to another agent",
             Err(StoreError::NotFound) => "was deleted",
             Err(error) => return Err(error.into()),
         };
+
         let message = format!(
             "is required, because the latest retry of this task ({id}) {reason}. Set `from` to \
              the first step that should run again"
@@ -129,9 +138,11 @@ impl Retries {
             }
             provider => self.admission.provider_if_named(client, provider).await?,
         };
+
         if let Some(agreement) = record.agreement {
             Box::pin(self.admission.agreement(client, agreement)).await?;
         }
+
         let payment = self
             .admission
             .payment_to(named.as_ref(), client, &old.payment_request())
@@ -140,6 +151,7 @@ impl Retries {
             request: key,
             ..payment
         };
+
         let now = self.context.environment.now();
         let id = self.factory.new_id(now);
         let mut task = Task {
@@ -150,6 +162,7 @@ impl Retries {
             hiring: None,
             ..old.clone().retry(id, now)
         };
+
         let mut record = record.for_retry(old.id, old.created_at, now);
         if parent.is_some() {
             record.terms.budget = record
@@ -163,6 +176,7 @@ impl Retries {
                 ..Links::default()
             };
         }
+
         self.factory.set_terms(&mut task, record).await?;
         named
             .iter()
@@ -175,12 +189,15 @@ impl Retries {
             )
             .await?;
         }
+
         let retry = match (old.turn_of(), parent) {
             (Some(_), _) => Box::pin(self.submit_as_branch(submission, &old)).await?,
             (None, Some(parent)) => Box::pin(self.submit_as_child(submission, parent)).await?,
             (None, None) => self.submitter.submit(submission).await?,
         };
-        // Admitting the retry may count the owner's rows, which replaces any estimate that was added before.
+
+        // Admitting the retry may count the owner's rows, which replaces any estimate that was
+        // added before.
         self.context.quotas.add(retry.client_owner, copied_bytes);
         Ok(Created {
             existed: retry.id != id,
@@ -188,8 +205,8 @@ impl Retries {
         })
     }
 
-    /// A child's retry shares its tree's budget. If that budget has stopped the child and can no longer be raised, the
-    /// retry gets the same amounts anew, as the retry of a root does.
+    /// A child's retry shares its tree's budget. If that budget has stopped the child and can no
+    /// longer be raised, the retry gets the same amounts anew, as the retry of a root does.
     async fn renewed_budget(&self, old: &Task) -> Result<Option<Budget>, Refusal> {
         let was_stopped = old
             .error
@@ -202,10 +219,12 @@ impl Retries {
         else {
             return Ok(None);
         };
+
         let above = self.context.store.task_without_input(above).await?;
         let Some((budget, waits)) = above.budget().filter(|_| above.status.is_final()) else {
             return Ok(None);
         };
+
         // A rule's budget gives the same error.
         let used = self.context.store.task_usage(above.id, true).await?.tree;
         Ok(budget.is_spent(&used, waits).then(|| budget.clone()))

@@ -1,4 +1,5 @@
-//! Refuses the retries that could not continue their task correctly. Each refusal says what to do instead.
+//! Refuses the retries that could not continue their task correctly. Each refusal says what to do
+//! instead.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,17 +19,20 @@ pub struct RetryChecks {
 }
 
 impl RetryChecks {
-    /// Refuses a retry that would bring erased content back, or would run a child twice at the same time.
+    /// Refuses a retry that would bring erased content back, or would run a child twice at the same
+    /// time.
     pub(super) async fn check_task(&self, old: &Task) -> Result<(), Refusal> {
         let refused = |message: String| Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         let Some(record) = &old.queue else {
             return Ok(());
         };
+
         if record.is_erased {
             return refused(
                 "the task was erased with its conversation. Send a new message instead".into(),
             );
         }
+
         for ancestor in &record.links.ancestors {
             if let Some(retry) = self.context.store.current_retry(*ancestor).await?
                 && self.is_open(retry).await?
@@ -39,6 +43,7 @@ impl RetryChecks {
                 ));
             }
         }
+
         if let Some(child) = self
             .context
             .store
@@ -50,15 +55,18 @@ impl RetryChecks {
                  it"
             ));
         }
+
         Ok(())
     }
 
-    /// The parent under which a child's retry runs. A worker of another owner gets a task of its own instead, unless it holds
-    /// or has completed that parent. It could otherwise ask questions in the tree, and block its retry, long after it has left.
+    /// The parent under which a child's retry runs. A worker of another owner gets a task of its
+    /// own instead, unless it holds or has completed that parent. It could otherwise ask questions
+    /// in the tree, and block its retry, long after it has left.
     pub(super) async fn parent_to_join(&self, child: &Task) -> Result<Option<TaskId>, Refusal> {
         let Some((root, parent)) = child.root().zip(child.parent()) else {
             return Ok(None);
         };
+
         let store = &self.context.store;
         let root = store.task_without_input(root).await?;
         let parent = store.task_without_input(parent).await?;
@@ -69,9 +77,11 @@ impl RetryChecks {
                 parent.status,
                 TaskStatus::InProgress | TaskStatus::Completed
             );
+
         if has_same_owner || is_worker {
             return Ok(Some(parent.id));
         }
+
         // A task outside the tree would outlast the conversation's deletion.
         if child
             .queue
@@ -82,6 +92,7 @@ impl RetryChecks {
              conversation. Ask that owner to retry the turn";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
+
         Ok(None)
     }
 
@@ -90,8 +101,9 @@ impl RetryChecks {
         Ok(stored.is_some_and(|task| !task.status.is_final()))
     }
 
-    /// A callback URL reaches one task, so two open lines of work cannot both keep the step that has fetched it. That step may
-    /// be in a descendant, which can outlast a retry that has completed.
+    /// A callback URL reaches one task, so two open lines of work cannot both keep the step that
+    /// has fetched it. That step may be in a descendant, which can outlast a retry that has
+    /// completed.
     pub(super) async fn check_callback_urls(
         &self,
         old: &Task,
@@ -102,6 +114,7 @@ impl RetryChecks {
         else {
             return Ok(());
         };
+
         let open = if self.is_open(earlier).await? {
             Some(earlier)
         } else {
@@ -119,10 +132,12 @@ impl RetryChecks {
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }
+
         Ok(())
     }
 
-    /// Whether these records of a task lead to an unfinished descendant that has fetched a callback URL.
+    /// Whether these records of a task lead to an unfinished descendant that has fetched a callback
+    /// URL.
     async fn continues_child_with_url(
         &self,
         task: TaskId,
@@ -137,6 +152,7 @@ impl RetryChecks {
                 if call.kind != StepKind::Call || call.status == StepStatus::Completed {
                     continue;
                 }
+
                 let child = match call.child {
                     None => store.former_child(parent, call.number).await?,
                     child => child,
@@ -144,11 +160,13 @@ impl RetryChecks {
                 let Some(child) = child.filter(|child| seen.insert(*child)) else {
                     continue;
                 };
+
                 let status =
                     if_found(store.task_without_input(child).await)?.map(|child| child.status);
                 if status.is_none_or(|status| status == TaskStatus::Completed) {
                     continue;
                 }
+
                 let records = store.step_outlines(child).await?;
                 if has_url(&records) {
                     return Ok(true);
@@ -156,6 +174,7 @@ impl RetryChecks {
                 parents.push((child, records));
             }
         }
+
         Ok(false)
     }
 }

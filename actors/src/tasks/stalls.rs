@@ -1,7 +1,9 @@
-//! Stalled tasks: notifies those waiting for a task when its provider has been gone for long, and when it returns.
+//! Stalled tasks: notifies those waiting for a task when its provider has been gone for long, and
+//! when it returns.
 //!
-//! The first node that is not draining does this, and records it in the store so that it happens once. A provider that
-//! is offline but sends chunks counts as working. The task itself is left alone: what to do is its client's decision.
+//! The first node that is not draining does this, and records it in the store so that it happens
+//! once. A provider that is offline but sends chunks counts as working. The task itself is left
+//! alone: what to do is its client's decision.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,8 +28,8 @@ const TASKS_AT_ONCE: usize = 1_000;
 const PARTS_MAX: usize = 10;
 /// Tasks watched at once; others wait until these have been reported.
 const WATCHED_MAX: usize = 100_000;
-/// An offline provider may still be working over REST, so a stall is confirmed only after no chunk has arrived for
-/// `provider_absent_ms` divided by this.
+/// An offline provider may still be working over REST, so a stall is confirmed only after no chunk
+/// has arrived for `provider_absent_ms` divided by this.
 const CONFIRMED_AFTER: u64 = 10;
 
 /// Stall detection and its state between rounds.
@@ -48,8 +50,8 @@ struct Places {
     watched: StallWatch,
 }
 
-/// Tasks whose providers are absent. An entry stays until a full pass over the open tasks no longer finds it, however
-/// long that takes.
+/// Tasks whose providers are absent. An entry stays until a full pass over the open tasks no longer
+/// finds it, however long that takes.
 #[derive(Default)]
 struct StallWatch {
     tasks: HashMap<TaskId, LastOutput>,
@@ -72,6 +74,7 @@ impl StallWatch {
         if self.tasks.len() >= WATCHED_MAX && !self.tasks.contains_key(&task) {
             return false;
         }
+
         let known = self.tasks.entry(task).or_insert(LastOutput {
             chunks,
             since_ms: now_ms,
@@ -81,6 +84,7 @@ impl StallWatch {
             known.chunks = chunks;
             known.since_ms = now_ms;
         }
+
         known.round = round;
         let is_quiet = now_ms.saturating_sub(known.since_ms) >= for_ms;
         if is_quiet {
@@ -122,17 +126,21 @@ impl Stalls {
             *self.places.lock() = Places::default();
             return Ok(());
         }
+
         self.look_at_noted().await?;
         let absent_ms = self.context.limits.provider_absent_ms;
+
         // Just after startup, providers may still be reconnecting.
         if self.online.up_ms() < absent_ms {
             return Ok(());
         }
+
         let before = self
             .context
             .environment
             .now()
             .plus_ms(-i64::try_from(absent_ms).unwrap_or(i64::MAX));
+
         for _ in 0..PARTS_MAX {
             let after = self.places.lock().alone_after;
             let found = self
@@ -142,6 +150,7 @@ impl Stalls {
                 .await?;
             let next = next(&found);
             let mut is_any_gone = false;
+
             for alone in found {
                 // The store records a disconnect only some seconds later.
                 let went_lately = self
@@ -152,6 +161,7 @@ impl Stalls {
                     self.places.lock().watched.tasks.remove(&alone.task);
                     continue;
                 }
+
                 is_any_gone = true;
                 let chunks = self.chunks(alone.task).await?;
                 let now_ms = self.context.environment.monotonic_ms();
@@ -166,15 +176,18 @@ impl Stalls {
                         .await?;
                 }
             }
+
             let mut places = self.places.lock();
             places.alone_after = next;
             if next.is_none() {
                 places.watched.end_round();
             }
+
             if next.is_none() || is_any_gone {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -200,6 +213,7 @@ impl Stalls {
             if !self.is_here(&stall) && self.chunks(stall.task).await? == stall.chunks {
                 continue;
             }
+
             let ended = self
                 .context
                 .store
@@ -210,10 +224,12 @@ impl Stalls {
                 self.notices.stalled(task.id, None);
             }
         }
+
         Ok(())
     }
 
-    /// Whether the provider is online or has joined the task's channel, where it may work silently for long.
+    /// Whether the provider is online or has joined the task's channel, where it may work silently
+    /// for long.
     fn is_here(&self, alone: &UnattendedTask) -> bool {
         self.online.contains(alone.provider) || self.task_channels.has_provider(alone.task)
     }
@@ -261,7 +277,8 @@ mod tests {
         TaskId::from_bytes(id)
     }
 
-    /// With very many open tasks a round takes hours: each is told of in the second one all the same.
+    /// With very many open tasks a round takes hours: each is told of in the second one all the
+    /// same.
     #[test]
     fn a_task_is_remembered_for_a_whole_round() {
         let mut watched = StallWatch::default();
@@ -272,6 +289,7 @@ mod tests {
                 "{n} is met first"
             );
         }
+
         watched.end_round();
         for n in 0..1_000 {
             assert!(
@@ -279,6 +297,7 @@ mod tests {
                 "{n}"
             );
         }
+
         assert!(watched.tasks.is_empty());
     }
 
@@ -293,6 +312,7 @@ mod tests {
             !watched.is_quiet(task(1), 4, FOR_MS, FOR_MS),
             "it said something"
         );
+
         watched.end_round();
         assert!(!watched.tasks.contains_key(&task(2)));
         assert!(!watched.is_quiet(task(1), 4, 2 * FOR_MS - 1, FOR_MS));
@@ -306,6 +326,7 @@ mod tests {
         for n in 0..most + 10 {
             assert!(!watched.is_quiet(task(n), 0, 0, FOR_MS));
         }
+
         assert_eq!(watched.tasks.len(), WATCHED_MAX);
         assert!(watched.is_quiet(task(0), 0, FOR_MS, FOR_MS));
         watched.is_quiet(task(most), 0, FOR_MS, FOR_MS);

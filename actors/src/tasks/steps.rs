@@ -25,7 +25,8 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// The steps, and how many the task has in all. An error that the handler has dealt with is as private as a result.
+    /// The steps, and how many the task has in all. An error that the handler has dealt with is as
+    /// private as a result.
     pub async fn list(
         &self,
         task: &Task,
@@ -42,6 +43,7 @@ impl Steps {
             if hides && is_private(&record) {
                 record.error = None;
             }
+
             let waits = task.queue.as_ref().map(|queue| &queue.waits);
             let is_answered = record
                 .question
@@ -71,6 +73,7 @@ impl Steps {
             .pop()
             .filter(|_| record.kind != StepKind::Handler)
             .ok_or(ErrorCode::NotFound)?;
+
         let result_hidden = !self.access.may_see_results(task, inspector).await?;
         let logs = self.log_lines(task.id, Some(record.key), inspector).await?;
         Ok(StepDetail {
@@ -98,6 +101,7 @@ impl Steps {
             is_own.insert(agent, may_see);
             lines.extend(may_see.then_some(line));
         }
+
         Ok(lines)
     }
 
@@ -124,6 +128,7 @@ impl Steps {
         if agent != task.provider && !self.access.may_replay(task, agent).await? {
             return Err(ErrorCode::Forbidden.into());
         }
+
         self.context.upgrades.require(Feature::StepRecords).await?;
         let page = self
             .context

@@ -29,8 +29,8 @@ impl Submitter {
     /// Creates a task for a client agent.
     ///
     /// # Errors
-    /// A field is invalid; the provider is unknown, inactive, or blocks or is blocked by the client; the price exceeds
-    /// the client's maximum or balance.
+    /// A field is invalid; the provider is unknown, inactive, or blocks or is blocked by the
+    /// client; the price exceeds the client's maximum or balance.
     pub async fn create(
         &self,
         client: &Agent,
@@ -68,7 +68,8 @@ impl Submitter {
         self.create(client, request, key).await
     }
 
-    /// Stores and announces a new task. Returns it as it was created, even if a worker has claimed it since.
+    /// Stores and announces a new task. Returns it as it was created, even if a worker has claimed
+    /// it since.
     pub(crate) async fn submit(&self, submission: Submission) -> Result<Task, Refusal> {
         let task = submission.task.clone();
         self.admission.admit(&task).await?;
@@ -77,6 +78,7 @@ impl Submitter {
             let task = task.clone();
             move || announcer.notify_created(&task)
         };
+
         let stored = match task.queue {
             Some(_) => self.submissions.submit(&submission, notify).await,
             None => self
@@ -86,6 +88,7 @@ impl Submitter {
                 .await
                 .map(|()| notify()),
         };
+
         drop(submission);
         let earlier = self.created_earlier(&task, stored).await?;
         Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(task)))

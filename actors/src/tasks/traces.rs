@@ -1,10 +1,10 @@
 //! Passes a caller's trace on to a task, and exports the task's spans.
 //!
-//! The node that ends a task makes all its spans from the timeline. No node thus keeps a span open, and a task that
-//! has waited for days or moved between nodes is traced whole.
+//! The node that ends a task makes all its spans from the timeline. No node thus keeps a span open,
+//! and a task that has waited for days or moved between nodes is traced whole.
 //!
-//! A request's `traceparent` travels in its `Span` to the one place that builds tasks, so protocol endpoints need no code
-//! for it.
+//! A request's `traceparent` travels in its `Span` to the one place that builds tasks, so protocol
+//! endpoints need no code for it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -37,7 +37,8 @@ pub struct Traces {
     context: Arc<Context>,
     pub exporter: OnceLock<Arc<dyn TraceExporter>>,
     ended: Mutex<Vec<EndedTask>>,
-    /// The tasks that an export has taken. A drain's last export waits for the periodic one, or takes over what it left.
+    /// The tasks that an export has taken. A drain's last export waits for the periodic one, or
+    /// takes over what it left.
     exporting: tokio::sync::Mutex<Vec<EndedTask>>,
 }
 
@@ -75,7 +76,8 @@ impl Traces {
         }
     }
 
-    /// The span in which to create a task's child. Its worker's request may be in an unrelated trace, as a proxy's.
+    /// The span in which to create a task's child. Its worker's request may be in an unrelated
+    /// trace, as a proxy's.
     pub(super) fn for_child(&self, parent: &Task) -> Span {
         let inherited = self.own_span(parent).or_else(|| caller_of(parent));
         let current = Span::current();
@@ -90,6 +92,7 @@ impl Traces {
         let Some(exporter) = self.exporter.get() else {
             return;
         };
+
         let caller = caller_of(task);
         let mut ended = self.ended.lock();
         if ended.len() < ENDED_MAX && exporter.is_sampled(task.id, caller) {
@@ -114,6 +117,7 @@ impl Traces {
         let Some(exporter) = self.exporter.get() else {
             return Ok(());
         };
+
         let mut exporting = self.exporting.lock().await;
         self.export_each(exporter.as_ref(), &mut exporting).await?;
         *exporting = std::mem::take(&mut *self.ended.lock());
@@ -125,7 +129,8 @@ impl Traces {
         self.export_each(exporter.as_ref(), &mut exporting).await
     }
 
-    /// A task leaves the list only after its export, since this future may be dropped. One that fails is not tried again.
+    /// A task leaves the list only after its export, since this future may be dropped. One that
+    /// fails is not tried again.
     async fn export_each(
         &self,
         exporter: &dyn TraceExporter,
@@ -152,6 +157,7 @@ impl Traces {
             .steps(task.id, StepSelection::Notable { limit: STEPS_MAX })
             .await?
             .steps;
+
         let view = |(mut record, ended): (StepRecord, _)| {
             record.error = record
                 .error
@@ -159,6 +165,7 @@ impl Traces {
                 .map(|kind| Json::of(&kind));
             StepView::of(record, ended, Some(task.ended_at), task.ended_at)
         };
+
         let used = self.context.store.task_usage(task.id, false).await?.own;
         exporter.export(
             task,

@@ -50,6 +50,7 @@ impl Usage {
     ) -> Result<UsageAnswer, Refusal> {
         let report = report.checked()?;
         let context = &self.context;
+
         // An older node would leave the rows behind when it erases the task.
         context.upgrades.require(Feature::StepRecords).await?;
         let task = self.context.store.task_without_input(id).await?;
@@ -63,6 +64,7 @@ impl Usage {
             .quotas
             .admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count())
             .await?;
+
         match self
             .counting
             .count(Reported {
@@ -98,7 +100,8 @@ impl Usage {
         }
     }
 
-    /// For a child that a budget has refused: how long its parent is to sleep before it tries again. `None` if the budget fails.
+    /// For a child that a budget has refused: how long its parent is to sleep before it tries
+    /// again. `None` if the budget fails.
     pub(crate) async fn stop_for_price(&self, child: &Arc<Task>) -> Result<Option<i64>, Refusal> {
         match self.context.store.exceeded_budget(child.clone()).await? {
             // A grant or a refund has come meanwhile.
@@ -117,6 +120,7 @@ impl Usage {
         if waits.stopped.contains(&task) {
             return Ok(UNTIL_WOKEN_MS);
         }
+
         let grants = waits.grants;
         let signal = Signal::Stopped {
             task,
@@ -128,6 +132,7 @@ impl Usage {
             .calls
             .apply_and_show(root.id, Event::Signal(signal))
             .await?;
+
         let waits = &job.work.waits.budget;
         Ok(match waits.stopped.contains(&task) {
             true => UNTIL_WOKEN_MS,
@@ -152,6 +157,7 @@ impl Usage {
                 task.status.as_str(),
             ));
         }
+
         let signal = Signal::ChangeBudget(budget.changed(waits, change)?);
         let root = task_of(
             self.queues

@@ -47,6 +47,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
         node: nodes,
         san,
     } = arguments;
+
     for node in nodes {
         if !is_name(node) || node == "ca" {
             return Err(format!(
@@ -56,6 +57,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
             .into());
         }
     }
+
     let files: Vec<_> = nodes
         .iter()
         .map(|node| {
@@ -66,6 +68,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
             )
         })
         .collect();
+
     if let Some(there) = files
         .iter()
         .flat_map(|(_, file, key)| [file, key])
@@ -77,6 +80,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
         )
         .into());
     }
+
     std::fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     let (ca, ca_key) = (folder.join("ca.pem"), folder.join("ca-key.pem"));
     let parameters = authority(now)?;
@@ -100,6 +104,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
             }
             Err(error) => return Err(format!("{}: {error}", ca_key.display()).into()),
         };
+
     // An issuer is identified by its name and key, so it can be rebuilt on each run.
     let issuer = Issuer::new(parameters, key);
     for (node, file, key_file) in &files {
@@ -108,6 +113,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
         write(key_file, &key.serialize_pem())?;
         write(file, &certificate.pem())?;
     }
+
     Ok(explanation(&ca, &ca_key, &files))
 }
 
@@ -118,12 +124,14 @@ fn explanation(ca: &Path, ca_key: &Path, files: &[(&String, PathBuf, PathBuf)]) 
         ca.display(),
         ca_key.display()
     );
+
     for (node, file, key) in files {
         text += &format!(
             "\nnode {node}:\n  [cluster]\n  node = {:?}\n  ca = {:?}\n  certificate = {:?}\n  key = {:?}\n",
             node, ca, file, key
         );
     }
+
     text
 }
 
@@ -137,6 +145,7 @@ fn authority(now: Timestamp) -> Result<CertificateParams, RunError> {
 fn of_node(node: &str, further: &[String], now: Timestamp) -> Result<CertificateParams, RunError> {
     let mut parameters = named(node, now, NODE_DAYS)?;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+
     // Either node may dial, so each needs both usages.
     parameters.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
@@ -147,6 +156,7 @@ fn of_node(node: &str, further: &[String], now: Timestamp) -> Result<Certificate
         SanType::URI(format!("{NODE_URI}{node}").try_into()?),
         SanType::DnsName(node.try_into()?),
     ];
+
     for name in further {
         parameters
             .subject_alt_names
@@ -155,6 +165,7 @@ fn of_node(node: &str, further: &[String], now: Timestamp) -> Result<Certificate
                 Err(_) => SanType::DnsName(name.as_str().try_into()?),
             });
     }
+
     Ok(parameters)
 }
 
@@ -173,6 +184,7 @@ fn named(name: &str, now: Timestamp, days: i64) -> Result<CertificateParams, Run
                 .and_then(|field| field.get(..length))
                 .ok_or("the system clock did not return a valid date. Set the clock and try again.")
         };
+
         Ok(rcgen::date_time_ymd(
             field(4)?.parse()?,
             field(2)?.parse()?,
@@ -218,6 +230,7 @@ mod tests {
             said.contains("ca-key.pem") && said.contains("node = \"b_1\""),
             "{said}"
         );
+
         let ca = std::fs::read(folder.path().join("ca.pem")).unwrap();
         let error = make(&arguments(folder.path(), &["c", "a"]), now)
             .unwrap_err()
@@ -226,6 +239,7 @@ mod tests {
         assert!(!folder.path().join("c.pem").exists(), "all or nothing");
         make(&arguments(folder.path(), &["c"]), now).unwrap();
         assert_eq!(std::fs::read(folder.path().join("ca.pem")).unwrap(), ca);
+
         let mut files = 0;
         for entry in std::fs::read_dir(folder.path()).unwrap() {
             assert_eq!(
@@ -234,6 +248,7 @@ mod tests {
             );
             files += 1;
         }
+
         assert_eq!(files, 8);
         assert!(make(&arguments(folder.path(), &["ca"]), now).is_err());
         assert!(make(&arguments(folder.path(), &["a/b"]), now).is_err());
@@ -250,6 +265,7 @@ mod tests {
         assert!(
             is_valid_for_node(shared.cert.der(), "a") && is_valid_for_node(shared.cert.der(), "b")
         );
+
         let config = ClusterConfig {
             ca: Some(folder.path().join("ca.pem")),
             certificate: Some(folder.path().join("a.pem")),
@@ -257,6 +273,7 @@ mod tests {
             ..ClusterConfig::default()
         };
         assert!(Tls::load(&config).unwrap().is_some());
+
         let misfit = ClusterConfig {
             key: Some(folder.path().join("ca-key.pem")),
             ..config

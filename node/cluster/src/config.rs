@@ -18,17 +18,17 @@ pub struct ClusterConfig {
     pub name: String,
     /// The unique name of this node. The default is the host name.
     pub node: Option<String>,
-    /// The address on which the node listens for other nodes. The default port is 4100. Without this setting, the node
-    /// does not join a cluster, unless `cluster.transport` is `redis`.
+    /// The address on which the node listens for other nodes. The default port is 4100. Without
+    /// this setting, the node does not join a cluster, unless `cluster.transport` is `redis`.
     pub listen: Option<String>,
-    /// The HOST:PORT address at which other nodes can reach this node, if it differs from `listen`. Nodes share this
-    /// address with each other.
+    /// The HOST:PORT address at which other nodes can reach this node, if it differs from `listen`.
+    /// Nodes share this address with each other.
     pub advertise: Option<String>,
-    /// The HOST:PORT addresses of some other nodes in the cluster. The node discovers the remaining nodes through these
-    /// peers.
+    /// The HOST:PORT addresses of some other nodes in the cluster. The node discovers the remaining
+    /// nodes through these peers.
     pub peers: Vec<String>,
-    /// A DNS name for discovering other nodes, as NAME:PORT. The node resolves the name every few seconds, and connects
-    /// to every address.
+    /// A DNS name for discovering other nodes, as NAME:PORT. The node resolves the name every few
+    /// seconds, and connects to every address.
     pub dns: Option<String>,
     /// A PEM file with the certificates of the CA that signs the node certificates.
     pub ca: Option<PathBuf>,
@@ -36,20 +36,23 @@ pub struct ClusterConfig {
     pub certificate: Option<PathBuf>,
     /// A PEM file with the private key of this node's certificate.
     pub key: Option<PathBuf>,
-    /// Whether to allow connections between nodes without TLS on non-loopback addresses. Enable this only on a trusted
-    /// private network.
+    /// Whether to allow connections between nodes without TLS on non-loopback addresses. Enable
+    /// this only on a trusted private network.
     pub allow_plaintext: bool,
-    /// How nodes communicate. With `auto`, nodes connect directly, and fall back to Redis if `redis_url` is set. With
-    /// `redis`, nodes use only Redis.
+    /// How nodes communicate. With `auto`, nodes connect directly, and fall back to Redis if
+    /// `redis_url` is set. With `redis`, nodes use only Redis.
     pub transport: TransportChoice,
-    /// The URL of a Redis (6 or newer) or Valkey server, as `redis://USER:PASSWORD@HOST:PORT`. Use `rediss://` for TLS,
-    /// or `redis+unix:///PATH` for a Unix socket. You must also set `MUSTER_CLUSTER_SECRET` in the environment.
+    /// The URL of a Redis (6 or newer) or Valkey server, as `redis://USER:PASSWORD@HOST:PORT`. Use
+    /// `rediss://` for TLS, or `redis+unix:///PATH` for a Unix socket. You must also set
+    /// `MUSTER_CLUSTER_SECRET` in the environment.
     pub redis_url: Option<RedisUrl>,
-    /// A PEM file with the CA certificates for Redis over TLS. The default is the system's trust store.
+    /// A PEM file with the CA certificates for Redis over TLS. The default is the system's trust
+    /// store.
     pub redis_ca: Option<PathBuf>,
     /// How often the node sends a heartbeat to the other nodes.
     pub heartbeat_ms: u64,
-    /// If another node sends nothing for this long, this node marks it as suspect and stops waiting for its replies.
+    /// If another node sends nothing for this long, this node marks it as suspect and stops waiting
+    /// for its replies.
     pub suspect_after_ms: u64,
     /// If another node sends nothing for this long, this node considers it down.
     pub down_after_ms: u64,
@@ -79,11 +82,13 @@ impl std::fmt::Display for RedisUrl {
         let Some((scheme, rest)) = self.0.split_once("://") else {
             return f.write_str("…");
         };
+
         let (credentials, place) = rest
             .rsplit_once('@')
             .map_or((None, rest), |(credentials, place)| {
                 (Some(credentials), place)
             });
+
         // In a Unix socket URL the password is in the query.
         let place = place.split(['?', '#']).next().unwrap_or_default();
         let hidden = if credentials.is_some() { "…@" } else { "" };
@@ -147,6 +152,7 @@ impl ClusterConfig {
         let Some(listen) = &self.listen else {
             return Ok(None);
         };
+
         let address = listen.parse::<SocketAddr>().ok();
         let address = address.or_else(|| {
             listen
@@ -175,7 +181,8 @@ impl ClusterConfig {
             .or_else(|| listen.map(|listen| listen.to_string()))
     }
 
-    /// Whether an address learned from a peer may be dialled. Beyond loopback this needs TLS or `allow_plaintext`.
+    /// Whether an address learned from a peer may be dialled. Beyond loopback this needs TLS or
+    /// `allow_plaintext`.
     #[must_use]
     pub fn may_dial(&self, place: &str) -> bool {
         is_host_port(place) && (self.has_tls() || self.allow_plaintext || is_loopback(place))
@@ -215,6 +222,7 @@ impl ClusterConfig {
                 );
             }
         }
+
         let listen = self.listen_address()?;
         for (setting, place) in self
             .peers
@@ -234,24 +242,28 @@ impl ClusterConfig {
                 );
             }
         }
+
         if (!self.peers.is_empty() || self.dns.is_some()) && !self.is_clustered() {
             return named(
                 "listen",
                 "is required when `cluster.peers` or `cluster.dns` is set",
             );
         }
+
         if self.transport == TransportChoice::Redis && self.redis_url.is_none() {
             return named(
                 "redis_url",
                 "is required when `cluster.transport = \"redis\"`",
             );
         }
+
         if self.redis_url.is_some() && !self.is_clustered() {
             return named(
                 "redis_url",
                 "applies only to a node in a cluster: set `cluster.listen`, or `cluster.transport = \"redis\"`",
             );
         }
+
         let tls = [
             self.ca.is_some(),
             self.certificate.is_some(),
@@ -263,6 +275,7 @@ impl ClusterConfig {
                 "`cluster.ca`, `cluster.certificate` and `cluster.key` must be set together",
             );
         }
+
         let is_direct = listen.is_some() && self.transport == TransportChoice::Auto;
         let is_local = listen.is_none_or(|listen| listen.ip().is_loopback())
             && self.dns.is_none()
@@ -275,21 +288,25 @@ impl ClusterConfig {
                  network, you can set `cluster.allow_plaintext = true` instead.",
             );
         }
+
         if self.heartbeat_ms < 100 {
             return named("heartbeat_ms", "must be at least 100");
         }
+
         if self.heartbeat_ms > self.suspect_after_ms / 2 {
             return named(
                 "heartbeat_ms",
                 "must be at most half of `cluster.suspect_after_ms`",
             );
         }
+
         if self.down_after_ms <= self.suspect_after_ms {
             return named(
                 "down_after_ms",
                 "must be greater than `cluster.suspect_after_ms`",
             );
         }
+
         if self.down_after_ms > 600_000 {
             return named("down_after_ms", "must be at most 600000");
         }
@@ -336,6 +353,7 @@ mod tests {
             clustered().listen_address().unwrap().unwrap().to_string(),
             "127.0.0.1:4100"
         );
+
         let other = ClusterConfig {
             listen: Some("[::1]:7".into()),
             ..clustered()
@@ -356,6 +374,7 @@ mod tests {
         ] {
             assert!(!clustered().may_dial(place), "{place}");
         }
+
         let secured = ClusterConfig {
             certificate: Some("c".into()),
             ..clustered()
@@ -370,6 +389,7 @@ mod tests {
             .advertised(),
             None
         );
+
         assert_eq!(
             ClusterConfig {
                 transport: TransportChoice::Redis,
@@ -476,6 +496,7 @@ mod tests {
                 "cluster.heartbeat_ms",
             ),
         ];
+
         for (config, name) in cases {
             let error = config.check().unwrap_err();
             assert!(
@@ -483,12 +504,14 @@ mod tests {
                 "{error} does not begin with {name}"
             );
         }
+
         let allowed = ClusterConfig {
             listen: Some("0.0.0.0:1".into()),
             allow_plaintext: true,
             ..clustered()
         };
         assert_eq!(allowed.check(), Ok(()));
+
         let local = ClusterConfig {
             peers: vec!["localhost:1".into(), "[::1]:2".into()],
             ..clustered()
@@ -508,6 +531,7 @@ mod tests {
             ),
             ("hush", "…"),
         ];
+
         for (url, shown) in urls {
             let config = ClusterConfig {
                 redis_url: Some(url.into()),

@@ -1,11 +1,13 @@
 //! Adapter for ractor_cluster, which carries frames over established connections.
 //!
-//! Connections arrive authenticated and past the handshake (see [`crate::links::connections`]), one per pair of processes, so
-//! ractor_cluster's own handshake and its election among duplicates decide nothing. Its own networking is disabled: it
-//! never dials, and its listener is on loopback and requires a certificate from a CA whose key was discarded.
+//! Connections arrive authenticated and past the handshake (see [`crate::links::connections`]), one
+//! per pair of processes, so ractor_cluster's own handshake and its election among duplicates
+//! decide nothing. Its own networking is disabled: it never dials, and its listener is on loopback
+//! and requires a certificate from a CA whose key was discarded.
 //!
-//! The relay, which receives frames, is the only actor that other nodes can reach. Each frame is prefixed with its
-//! connection id, so the sender is identified by the connection and not by the frame's content.
+//! The relay, which receives frames, is the only actor that other nodes can reach. Each frame is
+//! prefixed with its connection id, so the sender is identified by the connection and not by the
+//! frame's content.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -61,7 +63,8 @@ impl Connection {
         self.relay.lock().is_some()
     }
 
-    /// Queues a frame; `false` if the connection is not open. Only the session's window bounds this queue.
+    /// Queues a frame; `false` if the connection is not open. Only the session's window bounds this
+    /// queue.
     pub fn send(&self, frame: &Bytes) -> bool {
         let Some(relay) = self.relay.lock().clone() else {
             return false;
@@ -104,7 +107,8 @@ struct Connections {
     me: NodeKey,
 }
 
-/// The ractor_cluster node name. It includes the incarnation, so a restarted process counts as a new node.
+/// The ractor_cluster node name. It includes the incarnation, so a restarted process counts as a
+/// new node.
 fn node_name(key: &NodeKey) -> String {
     format!("{}.{}", key.name, key.incarnation)
 }
@@ -126,9 +130,11 @@ impl Fabric {
             Some(IncomingEncryptionMode::Tls(tls::reject_all_acceptor()?)),
             Some(NodeConnectionMode::Isolated),
         )
-        // Only authenticated nodes send frames, each within its own `limits.cluster_message_bytes_max`.
+        // Only authenticated nodes send frames, each within its own
+        // `limits.cluster_message_bytes_max`.
         .with_max_inbound_frame_size(u32::MAX.into())
         .with_listen_addr(IpAddr::V4(Ipv4Addr::LOCALHOST));
+
         let connections = Arc::new(Connections {
             by_id: Mutex::new(HashMap::new()),
             watcher,
@@ -142,6 +148,7 @@ impl Fabric {
             (),
         )
         .await?;
+
         ractor::pg::join(RELAY_GROUP.to_owned(), vec![relay.get_cell()]);
         let (server, server_ends) = Actor::spawn(None, server, ()).await?;
         let watched = connections.clone();
@@ -150,6 +157,7 @@ impl Fabric {
             let _ended = futures_util::future::select(relay_ends, server_ends).await;
             watched.watcher.failed();
         });
+
         let subscription = Box::new(Events(connections.clone()));
         server.cast(NodeServerMessage::SubscribeToEvents {
             id: "muster".to_owned(),
@@ -183,6 +191,7 @@ impl Connections {
         let Some(connection) = id_of(&session.peer_addr).and_then(|id| self.get(id)) else {
             return;
         };
+
         let expected = node_name(&connection.peer);
         let claimed = session.peer_name.as_ref().map(|name| name.name.as_str());
         let relay = remote_relay(session.node_id);

@@ -5,7 +5,8 @@
 //! * [`config`], [`certificates`], `tls`: settings and mutual TLS
 //! * `stream`, `fabric`: frames over direct connections, through ractor_cluster
 //! * [`transport`], [`redis`]: the fallback transport
-//! * [`links`]: discovery, handshake, sessions, membership and routing; implements the actors' cluster port
+//! * [`links`]: discovery, handshake, sessions, membership and routing; implements the actors'
+//!   cluster port
 
 pub mod certificates;
 pub mod config;
@@ -33,8 +34,8 @@ use self::redis::Redis;
 use self::tls::load_certificates;
 use self::transport::Transport;
 
-/// The node name and incarnation that identify this process. Fails if the hostname is needed and is not a valid node
-/// name.
+/// The node name and incarnation that identify this process. Fails if the hostname is needed and is
+/// not a valid node name.
 pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<NodeKey, ConfigError> {
     let name = match &config.node {
         Some(name) => name.clone(),
@@ -46,14 +47,15 @@ pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<Nod
              to a name of 1 to 128 letters, digits, '.', '-' or '_'"
         )));
     }
+
     Ok(NodeKey {
         name: name.into(),
         incarnation: environment.now().unix_ms_unsigned(),
     })
 }
 
-/// Binds the cluster listener. No peer is accepted until the cluster is started through its port. `secret` is the
-/// shared secret that the Redis transport needs.
+/// Binds the cluster listener. No peer is accepted until the cluster is started through its port.
+/// `secret` is the shared secret that the Redis transport needs.
 ///
 /// # Errors
 /// The configuration cannot be used, or the address cannot be listened on.
@@ -76,6 +78,7 @@ pub async fn open(
         ),
         None => None,
     };
+
     let fallback = match &config.redis_url {
         Some(url) => Some(Arc::new(Redis::new(redis::Parts {
             config,
@@ -88,6 +91,7 @@ pub async fn open(
         })?) as Arc<dyn Transport>),
         None => None,
     };
+
     let parts = Parts {
         me,
         config: config.clone(),
@@ -96,10 +100,12 @@ pub async fn open(
         metrics,
         fallback,
     };
+
     let begin = Box::new(move |nodes: Arc<Nodes>| {
         if let Some(fallback) = &nodes.fallback {
             fallback.start(Arc::new(nodes.clone()));
         }
+
         if let Some(listener) = listener {
             nodes.tasks.spawn(links::connections::listen(
                 nodes.clone(),
@@ -108,8 +114,10 @@ pub async fn open(
             ));
             nodes.tasks.spawn(Dialler::new(nodes.clone(), tls).run());
         }
+
         nodes.tasks.spawn(nodes.clone().run_ticks());
     });
+
     let nodes = Nodes::new(parts, begin).await?;
     if let Some(address) = address {
         let fabric = Fabric::start(&nodes.me, &nodes.cluster, Arc::new(nodes.clone())).await?;

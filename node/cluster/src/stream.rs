@@ -1,5 +1,5 @@
-//! The byte stream under a link. It can be aborted from outside, because a ractor_cluster session whose peer hangs
-//! frees neither its socket nor its queue.
+//! The byte stream under a link. It can be aborted from outside, because a ractor_cluster session
+//! whose peer hangs frees neither its socket nor its queue.
 
 use std::io;
 use std::pin::Pin;
@@ -35,6 +35,7 @@ impl ClusterBidiStream for Line {
             inner: reader,
             cut: half(self.cut.clone()),
         };
+
         let writer = Half {
             inner: writer,
             cut: half(self.cut),

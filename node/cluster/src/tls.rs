@@ -1,8 +1,9 @@
 //! Mutual TLS between nodes: both ends present a certificate signed by the cluster's CA.
 //!
-//! The CA is private to the cluster, so its signature proves membership. Addresses change and are not checked. A
-//! certificate that names nodes (`muster://node/NAME`, as written by `muster cluster cert`) is valid only for those.
-//! One that names none, such as a shared certificate, is valid for any node.
+//! The CA is private to the cluster, so its signature proves membership. Addresses change and are
+//! not checked. A certificate that names nodes (`muster://node/NAME`, as written by
+//! `muster cluster cert`) is valid only for those. One that names none, such as a shared
+//! certificate, is valid for any node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificat
     else {
         return Ok(None);
     };
+
     let files = vec![ca.clone(), certificate.clone(), key.clone()];
     let config = config.clone();
     let loaded = Reloading::new("the cluster certificates", files, move || {
@@ -51,13 +53,15 @@ pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificat
 }
 
 impl Tls {
-    /// Loads the certificates, if configured. Fails if a file is unreadable or the key does not match.
+    /// Loads the certificates, if configured. Fails if a file is unreadable or the key does not
+    /// match.
     pub fn load(config: &ClusterConfig) -> Result<Option<Self>, ConfigError> {
         let (Some(ca), Some(certificate), Some(key)) =
             (&config.ca, &config.certificate, &config.key)
         else {
             return Ok(None);
         };
+
         let failed =
             |what: &Path, error: String| ConfigError(format!("{}: {error}", what.display()));
         let roots = Arc::new(trusted(ca).map_err(ConfigError)?);
@@ -101,7 +105,8 @@ fn client(
         .with_client_auth_cert(chain, key)?)
 }
 
-/// Accepts any certificate signed by the cluster's CA. [`is_valid_for_node`] checks the node name later.
+/// Accepts any certificate signed by the cluster's CA. [`is_valid_for_node`] checks the node name
+/// later.
 #[derive(Debug)]
 struct SignedByCluster {
     roots: Arc<RootCertStore>,
@@ -166,7 +171,8 @@ pub fn is_valid_for_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
     nodes.peek().is_none() || nodes.any(|name| name == node)
 }
 
-/// An acceptor that rejects every client: it requires a certificate from a CA whose key is discarded here.
+/// An acceptor that rejects every client: it requires a certificate from a CA whose key is
+/// discarded here.
 pub fn reject_all_acceptor() -> Result<TlsAcceptor, RunError> {
     let mut authority = CertificateParams::new(Vec::new())?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -1,7 +1,7 @@
 //! Serves HTTP/1.1, or HTTP/2 where TLS negotiated it, within the bounds of `limits`.
 //!
-//! A half-closed connection counts as a disconnect (RFC 9112 leaves this to the server). Otherwise every event stream
-//! whose reader has left would stay open.
+//! A half-closed connection counts as a disconnect (RFC 9112 leaves this to the server). Otherwise
+//! every event stream whose reader has left would stay open.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::tcp::Stream;
 use crate::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 use crate::{empty, http2};
 
-/// The ALPN id of HTTP/2. WebSockets are offered only over HTTP/1.1, so clients open a separate connection for them.
+/// The ALPN id of HTTP/2. WebSockets are offered only over HTTP/1.1, so clients open a separate
+/// connection for them.
 pub const HTTP2: &[u8] = b"h2";
 
 /// Answers the requests of one connection.
@@ -102,6 +103,7 @@ impl Connection {
         let limits = handler.limits();
         let read_timeout = ReadTimeout::new(activity.clone(), limits, true);
         let mut builder = http1::Builder::new();
+
         // hyper's header timeout would include the idle time between requests.
         builder
             .header_read_timeout(None)
@@ -117,6 +119,7 @@ impl Connection {
                     .map(|response| response.map(|body| in_work.until_sent(body)))
             }
         });
+
         let connection = builder.serve_connection(stream, service).with_upgrades();
         drive(
             connection,
@@ -156,6 +159,7 @@ impl Connection {
                 )
             }
         });
+
         let connection = builder.serve_connection(stream, service);
         drive(
             connection,
@@ -170,8 +174,8 @@ impl Connection {
 /// Timeout for the graceful shutdown of an idle connection.
 const CLOSING: Duration = Duration::from_secs(10);
 
-/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored: they come from the peer,
-/// and failed requests have already been answered.
+/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored: they
+/// come from the peer, and failed requests have already been answered.
 fn drive<C: Future<Output: Send> + Send + 'static>(
     connection: C,
     close: fn(Pin<&mut C>),
@@ -192,6 +196,7 @@ fn drive<C: Future<Output: Send> + Send + 'static>(
             },
             () = stop.cancelled() => false,
         };
+
         close(connection.as_mut());
         tokio::select! {
             _ended = connection => {}

@@ -1,7 +1,9 @@
-//! HTTP/2, negotiated by ALPN only, so the protocol is never guessed from a connection's first bytes.
+//! HTTP/2, negotiated by ALPN only, so the protocol is never guessed from a connection's first
+//! bytes.
 //!
-//! Many requests share a connection, so what would cut off an HTTP/1.1 connection ends only one request's task and
-//! stream. A browser tab that stops reading its event stream does not affect the others.
+//! Many requests share a connection, so what would cut off an HTTP/1.1 connection ends only one
+//! request's task and stream. A browser tab that stops reading its event stream does not affect the
+//! others.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -28,12 +30,14 @@ use crate::write_timeout::ConnectionAbort;
 const PORTION_BYTES: usize = 16 * 1024;
 /// Send buffer size per response.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// Bound on streams that the peer resets before they are accepted; exceeding it closes the connection.
+/// Bound on streams that the peer resets before they are accepted; exceeding it closes the
+/// connection.
 const RESETS_WAITING_MAX: usize = 20;
 /// Bound on streams reset for the peer's protocol errors; exceeding it closes the connection.
 const RESETS_FOR_ERRORS_MAX: usize = 256;
 
-/// An eighth of the connection's window, so that lines of chunks that wait for their rate do not hold up other bodies.
+/// An eighth of the connection's window, so that lines of chunks that wait for their rate do not
+/// hold up other bodies.
 const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 
 #[must_use]
@@ -50,7 +54,8 @@ pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
     builder
 }
 
-/// Rewrites a request to its HTTP/1.1 form, with the host in the header. The error is the status to answer with.
+/// Rewrites a request to its HTTP/1.1 form, with the host in the header. The error is the status to
+/// answer with.
 pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B>, StatusCode> {
     // HTTP/2 clients send each cookie as a header of its own.
     let cookies: Vec<_> = request
@@ -64,12 +69,14 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
     {
         request.headers_mut().insert(COOKIE, joined);
     }
+
     if request.headers().len() > limits.http_headers_max {
         return Err(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
     }
     let Some(target) = request.uri().path_and_query().cloned() else {
         return Err(StatusCode::BAD_REQUEST);
     };
+
     let authority = request
         .uri()
         .authority()
@@ -77,11 +84,13 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
     if let Some(authority) = authority {
         request.headers_mut().insert(HOST, authority);
     }
+
     *request.uri_mut() = Uri::from(target);
     Ok(request)
 }
 
-/// Strips the body from a HEAD response, which the connection would otherwise send, and keeps its length.
+/// Strips the body from a HEAD response, which the connection would otherwise send, and keeps its
+/// length.
 #[must_use]
 pub fn head_alone(response: Response<Body>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
@@ -123,7 +132,8 @@ struct Next {
     taking: Arc<WriteProgress>,
 }
 
-/// Runs each stream's request in a task. Aborting the request ends the task, which resets the stream.
+/// Runs each stream's request in a task. Aborting the request ends the task, which resets the
+/// stream.
 #[derive(Clone)]
 pub struct Tasks {
     next: Arc<Mutex<Option<Next>>>,
@@ -140,8 +150,8 @@ impl Tasks {
         }
     }
 
-    /// Associates this request with the next spawned task. This relies on the connection calling the service
-    /// immediately before the executor.
+    /// Associates this request with the next spawned task. This relies on the connection calling
+    /// the service immediately before the executor.
     #[must_use]
     pub fn announce(&self, cut: Arc<ConnectionAbort>) -> Answering {
         let taking = Arc::<WriteProgress>::default();
@@ -163,6 +173,7 @@ where
             runtime::spawn(future);
             return;
         };
+
         let timeout = self.timeout;
         runtime::spawn(async move {
             tokio::select! {
@@ -216,6 +227,7 @@ impl HttpBody for Portions {
                 other => return Poll::Ready(other),
             }
         }
+
         let bytes = self.rest.len().min(PORTION_BYTES);
         let portion = self.rest.split_to(bytes);
         self.taking.portions.fetch_add(1, Ordering::Relaxed);
@@ -254,6 +266,7 @@ mod tests {
             .announce(cut.clone())
             .portions(Body::from(text.clone()));
         assert_eq!(body.size_hint().exact(), Some(100_000));
+
         let mut read = Vec::new();
         while let Some(frame) = body.frame().await {
             let data = frame.unwrap().into_data().unwrap();
@@ -264,6 +277,7 @@ mod tests {
                 Some((100_000 - read.len()) as u64)
             );
         }
+
         assert!(read == text);
         assert!(tasks.announce(cut).portions(Body::empty()).is_end_stream());
     }
@@ -289,6 +303,7 @@ mod tests {
         let request = received(request, &Limits::default()).unwrap();
         assert_eq!(request.uri(), "/a?b=c");
         assert_eq!(request.headers()[HOST], "muster.example");
+
         let many = Request::get("/")
             .header("a", "b")
             .header("c", "d")

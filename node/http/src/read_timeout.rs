@@ -1,5 +1,6 @@
-//! Header and idle timeouts. A request head must arrive quickly once it has begun. The idle timeout between requests is
-//! longer than load balancers' keep-alive, so that they do not reuse a connection that was just closed.
+//! Header and idle timeouts. A request head must arrive quickly once it has begun. The idle timeout
+//! between requests is longer than load balancers' keep-alive, so that they do not reuse a
+//! connection that was just closed.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -99,7 +100,8 @@ pub enum TimeoutKind {
     Idle,
 }
 
-/// Resolves when a timeout expires. Checks [`ConnectionActivity`] whenever I/O wakes the connection's task.
+/// Resolves when a timeout expires. Checks [`ConnectionActivity`] whenever I/O wakes the
+/// connection's task.
 pub struct ReadTimeout {
     activity: Arc<ConnectionActivity>,
     head: Duration,
@@ -146,6 +148,7 @@ impl Future for ReadTimeout {
                     }
                     phase => phase,
                 };
+
                 // More bytes of the same head do not restart its timeout.
                 if self.version.is_none() || phase != self.phase || phase != Phase::Head {
                     let timeout = if phase == Phase::Head {
@@ -158,9 +161,11 @@ impl Future for ReadTimeout {
                         .as_mut()
                         .reset(tokio::time::sleep(timeout).deadline());
                 }
+
                 self.version = Some(version);
                 self.phase = phase;
             }
+
             ready!(self.sleep.as_mut().poll(context));
             match self.phase {
                 Phase::Head => return Poll::Ready(TimeoutKind::Head),

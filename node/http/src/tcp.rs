@@ -1,7 +1,8 @@
 //! Accepts TCP connections, and registers them with tokio only once they have to wait.
 //!
-//! A WebSocket's handshake is usually there when its connection is accepted, and is answered at once. The connection
-//! then goes to an event loop, so registering it with tokio and deregistering it would be wasted.
+//! A WebSocket's handshake is usually there when its connection is accepted, and is answered at
+//! once. The connection then goes to an event loop, so registering it with tokio and deregistering
+//! it would be wasted.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::SocketAddr;
@@ -12,7 +13,8 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
-/// Pause after a failed accept. It usually lacks a descriptor, and the backlog is served once some are freed.
+/// Pause after a failed accept. It usually lacks a descriptor, and the backlog is served once some
+/// are freed.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 pub struct Listener(AsyncFd<mio::net::TcpListener>);
@@ -43,6 +45,7 @@ impl Listener {
                 }
                 Err(error) => tracing::warn!(%error, "cannot accept a connection"),
             }
+
             tokio::time::sleep(RETRY_AFTER).await;
         }
     }
@@ -57,7 +60,8 @@ enum State {
     Closed,
 }
 
-/// Reads without a registration. There are at most two, since they do not count against the task's budget.
+/// Reads without a registration. There are at most two, since they do not count against the task's
+/// budget.
 #[derive(Clone, Copy)]
 enum Reads {
     None,
@@ -89,7 +93,8 @@ impl Stream {
         }
     }
 
-    /// Tries a call on an unregistered socket. `None` if it is registered, or has to be because the call would block.
+    /// Tries a call on an unregistered socket. `None` if it is registered, or has to be because the
+    /// call would block.
     fn attempt<T>(
         &self,
         call: impl FnOnce(&std::net::TcpStream) -> io::Result<T>,
@@ -117,13 +122,15 @@ impl AsyncRead for Stream {
             if let Some(read) = self.attempt(|mut tcp| tcp.read(buffer.initialize_unfilled())) {
                 return Poll::Ready(read.map(|count| buffer.advance(count)));
             }
+
             if !is_first {
-                // Before it runs a handler, hyper reads again to notice a disconnect. There is none, so let hyper
-                // answer.
+                // Before it runs a handler, hyper reads again to notice a disconnect. There is
+                // none, so let hyper answer.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
         }
+
         self.registered()?.poll_read(context, buffer)
     }
 }

@@ -1,8 +1,8 @@
 //! Write timeout and lingering close.
 //!
-//! A peer that stops reading is disconnected; otherwise it would hold a connection slot and block a drain forever. A
-//! connection closed while its peer is still sending lingers; otherwise the kernel would discard the unread response
-//! that explains the close.
+//! A peer that stops reading is disconnected; otherwise it would hold a connection slot and block a
+//! drain forever. A connection closed while its peer is still sending lingers; otherwise the kernel
+//! would discard the unread response that explains the close.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -110,6 +110,7 @@ impl<S> WriteTimeoutStream<S> {
             self.waits = None;
             return written;
         }
+
         let timeout = self.timeout;
         let waits = self
             .waits
@@ -149,6 +150,7 @@ impl<S: AsyncRead + Unpin> WriteTimeoutStream<S> {
                 break;
             }
         }
+
         Poll::Ready(())
     }
 }
@@ -210,6 +212,7 @@ mod tests {
             cut.clone(),
             Arc::default(),
         );
+
         let slow = tokio::spawn(async move {
             for _ in 0..8 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -217,6 +220,7 @@ mod tests {
             }
             far
         });
+
         near.write_all(&[0; 80]).await.unwrap();
         let _far = slow.await.unwrap();
         near.write_all(&[0; 10]).await.unwrap();
@@ -225,6 +229,7 @@ mod tests {
             near.write_all(&[0; 10]).await.unwrap_err().kind(),
             io::ErrorKind::TimedOut
         );
+
         assert_eq!((stalled.get(), cut.is_done()), (1, true));
         cut.stalled();
         assert_eq!(stalled.get(), 1, "counted once, whoever finds it too");
@@ -243,6 +248,7 @@ mod tests {
             far.read_to_end(&mut answer).await.unwrap();
             answer
         });
+
         near.write_all(b"no").await.unwrap();
         near.shutdown().await.unwrap();
         assert_eq!(sending.await.unwrap(), b"no");

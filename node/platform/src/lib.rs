@@ -1,4 +1,5 @@
-//! What the store, the cluster and the front end all need from the operating system: clock, sockets, TLS and files.
+//! What the store, the cluster and the front end all need from the operating system: clock,
+//! sockets, TLS and files.
 
 pub mod error;
 pub mod load;

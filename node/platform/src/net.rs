@@ -29,9 +29,12 @@ pub fn bind(address: &str) -> std::io::Result<TcpListener> {
         socket2::Type::STREAM,
         Some(socket2::Protocol::TCP),
     )?;
+
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    // Messages are small and frequent, so Nagle's algorithm would only delay them. Connections inherit this.
+
+    // Messages are small and frequent, so Nagle's algorithm would only delay them. Connections
+    // inherit this.
     socket.set_tcp_nodelay(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

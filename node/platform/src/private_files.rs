@@ -1,4 +1,5 @@
-//! Owner-only files for keys and user data. Permissions are set at creation, so others never have access.
+//! Owner-only files for keys and user data. Permissions are set at creation, so others never have
+//! access.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{Error, ErrorKind, Result, Write};
@@ -40,16 +41,19 @@ pub fn make_folder(path: &Path) -> Result<()> {
 /// Removes the permissions of group and others from an existing file.
 ///
 /// # Errors
-/// The file has another owner, or its file system has no modes. The message names the file and the fix.
+/// The file has another owner, or its file system has no modes. The message names the file and the
+/// fix.
 pub fn protect(path: &Path) -> Result<()> {
     let mode = |path: &Path| Ok::<_, Error>(path.metadata()?.permissions().mode());
     if mode(path)? & OTHERS == 0 {
         return Ok(());
     }
+
     let changed = std::fs::set_permissions(path, Permissions::from_mode(0o600));
     if changed.is_ok() && mode(path)? & OTHERS == 0 {
         return Ok(());
     }
+
     let why = changed.err().map_or_else(
         || "the file system does not support permissions".to_owned(),
         |error| error.to_string(),
@@ -64,7 +68,8 @@ pub fn protect(path: &Path) -> Result<()> {
     ))
 }
 
-/// When run as root, gives a file to the owner of its folder, which is the user that the node runs as.
+/// When run as root, gives a file to the owner of its folder, which is the user that the node runs
+/// as.
 pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -73,14 +78,17 @@ pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     std::os::unix::fs::chown(path, Some(folder.uid()), Some(folder.gid()))
 }
 
-/// Makes a folder owner-only if this user owns it and it holds only files. Returns whether it is private.
+/// Makes a folder owner-only if this user owns it and it holds only files. Returns whether it is
+/// private.
 pub fn close_folder(path: &Path) -> Result<bool> {
     let folder = path.metadata()?;
     if folder.mode() & OTHERS == 0 {
         return Ok(true);
     }
+
     let is_own = folder.uid() == rustix::process::geteuid().as_raw() && folder.mode() & STICKY == 0;
-    // Somebody's home, or the root: other things than the node's live in there, which others may need to reach.
+    // Somebody's home, or the root: other things than the node's live in there, which others may
+    // need to reach.
     let mut entries = std::fs::read_dir(path)?;
     let holds_folders = entries.any(|entry| {
         entry.is_ok_and(|entry| {
@@ -108,6 +116,7 @@ mod tests {
         for path in [&own, &shared] {
             std::fs::create_dir(path).unwrap();
         }
+
         std::fs::write(own.join("muster.toml"), "").unwrap();
         std::fs::set_permissions(&own, Permissions::from_mode(0o755)).unwrap();
         assert!(close_folder(&own).unwrap());
@@ -133,6 +142,7 @@ mod tests {
             write_new(&path, b"other").unwrap_err().kind(),
             ErrorKind::AlreadyExists
         );
+
         std::fs::set_permissions(&path, Permissions::from_mode(0o664)).unwrap();
         protect(&path).unwrap();
         assert_eq!(mode(&path), 0o600);
@@ -142,8 +152,10 @@ mod tests {
             b"secret",
             "what it holds stays"
         );
+
         drop(open(&folder.path().join("new")).unwrap());
         assert_eq!(mode(&folder.path().join("new")), 0o600);
+
         // Even root cannot change the permissions of the kernel's files.
         let error = protect(Path::new("/proc/self/mounts"))
             .unwrap_err()

@@ -1,4 +1,5 @@
-//! Reads secret files again when they change, so that passwords and certificates can be rotated without a restart.
+//! Reads secret files again when they change, so that passwords and certificates can be rotated
+//! without a restart.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +12,8 @@ type Stamp = Option<(u64, u64, i64, i64)>;
 
 type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
-/// A value that is loaded from files, and loaded again on its first use after one of them has changed.
+/// A value that is loaded from files, and loaded again on its first use after one of them has
+/// changed.
 pub struct Reloading<T> {
     name: &'static str,
     files: Vec<PathBuf>,
@@ -22,7 +24,8 @@ pub struct Reloading<T> {
 struct State<T> {
     value: T,
     loaded: Vec<Stamp>,
-    /// The files as they were at the last logged failure. Loading is retried on each use, but logged only once.
+    /// The files as they were at the last logged failure. Loading is retried on each use, but
+    /// logged only once.
     failed: Vec<Stamp>,
 }
 
@@ -50,6 +53,7 @@ impl<T: Clone> Reloading<T> {
             loaded,
             failed: Vec::new(),
         });
+
         Ok(Self {
             name,
             files,
@@ -79,6 +83,7 @@ impl<T: Clone> Reloading<T> {
                 }
             }
         }
+
         state.value.clone()
     }
 }

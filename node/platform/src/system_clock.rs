@@ -21,7 +21,8 @@ static MOVED_MS: AtomicI64 = AtomicI64::new(0);
 /// The milliseconds added to the wall clock, so that the nodes of a cluster go by one time.
 static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
 
-/// Shifts this process's wall clock, to test long deadlines and clock skew. The monotonic clock is unaffected.
+/// Shifts this process's wall clock, to test long deadlines and clock skew. The monotonic clock is
+/// unaffected.
 pub fn advance(ms: i64) {
     MOVED_MS.fetch_add(ms, Ordering::Relaxed);
 }
@@ -67,7 +68,8 @@ impl Clock for SystemClock {
 struct SystemEntropy;
 
 impl Entropy for SystemEntropy {
-    /// The thread's generator is cryptographically secure and seeded by the kernel. It spares each id a system call.
+    /// The thread's generator is cryptographically secure and seeded by the kernel. It spares each
+    /// id a system call.
     fn fill(&self, buffer: &mut [u8]) {
         rand::fill(buffer);
     }

@@ -1,4 +1,5 @@
-//! Caches credential lookups, so that returning clients are told apart from guessers without a store read.
+//! Caches credential lookups, so that returning clients are told apart from guessers without a
+//! store read.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use muster_protocol::base::time::Timestamp;
 #[derive(Clone)]
 pub(super) struct Checked {
     pub credential: Arc<Credential>,
-    /// The owning agent, if any. Cached only during a lockout, or by [`Memory::remember_with_agent`].
+    /// The owning agent, if any. Cached only during a lockout, or by
+    /// [`Memory::remember_with_agent`].
     pub agent: Option<Arc<Agent>>,
     /// The user whose credential or agent it is.
     pub user: Option<UserId>,
@@ -56,8 +58,8 @@ impl End {
         })
     }
 
-    /// Whether the credential is still invalid at `now`: the clock may have been briefly wrong when it was found
-    /// expired.
+    /// Whether the credential is still invalid at `now`: the clock may have been briefly wrong when
+    /// it was found expired.
     pub fn holds_at(&self, now: Timestamp) -> bool {
         self.expired_at.is_none_or(|end| end <= now)
     }
@@ -73,7 +75,8 @@ pub(super) enum CachedSecret {
 
 pub(super) struct Memory {
     known: Cache<[u8; 32], CachedSecret>,
-    /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real credentials.
+    /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real
+    /// credentials.
     strangers: Cache<[u8; 32], u64>,
     /// The agents that users' tokens were found to own, and the token's lookup that this followed.
     acting: Cache<(CredentialId, AgentId), Lookup>,
@@ -129,7 +132,8 @@ impl Memory {
         });
     }
 
-    /// Whether the agent was read after this lookup. It is thus remembered as long as that lookup is.
+    /// Whether the agent was read after this lookup. It is thus remembered as long as that lookup
+    /// is.
     pub fn has_acted(&self, acting: (CredentialId, AgentId), after: Lookup) -> bool {
         self.acting.get(&acting) == Some(after)
     }
@@ -167,9 +171,11 @@ mod tests {
             expired_at: None,
         };
         memory.remember(&hash(0), CachedSecret::Ended(ended));
+
         for n in 1..40_000 {
             memory.note_stranger(&hash(n), 0);
         }
+
         assert!(memory.strangers.count() <= STRANGERS_MAX);
         assert!(
             memory.is_stranger(&hash(39_999), 59_999) && !memory.is_stranger(&hash(39_999), 60_000)

@@ -24,8 +24,8 @@ use serde::Deserialize;
 use super::jwks::Jwks;
 use super::token;
 
-/// The prefix of the `kid` in a token that an app's agent has asked for. The ids of the app and of the agent's key
-/// follow it.
+/// The prefix of the `kid` in a token that an app's agent has asked for. The ids of the app and of
+/// the agent's key follow it.
 const AGENT_KID: &str = "agent:";
 /// Clock skew allowed for `nbf`.
 const NOT_BEFORE_MS: i64 = 30_000;
@@ -36,7 +36,8 @@ const RECHECK: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct EndUserCaller {
     pub user: EndUser,
-    /// For limits and the list of connections. It names no agent and no user, and so grants nothing.
+    /// For limits and the list of connections. It names no agent and no user, and so grants
+    /// nothing.
     pub principal: Principal,
 }
 
@@ -55,6 +56,7 @@ impl<'a> EndUserToken<'a> {
         if let Some((app, jwt)) = text.split_once(':') {
             return Some(Self::OfProvider(app.parse().ok()?, jwt));
         }
+
         let kid = decode_header(text).ok()?.kid?;
         match kid
             .strip_prefix(AGENT_KID)
@@ -127,9 +129,11 @@ impl EndUserAuthenticator {
                 (app, Issuer::AgentKey(id), key, jwt)
             }
         };
+
         let Some(KeyKind::Secret(secret)) = key else {
             return Err(invalid());
         };
+
         let claims: Claims = token::verify(jwt, &secret).ok_or_else(invalid)?;
         let checked = claims.check(self.core.environment.now());
         let (sub, expires_s) = checked.map_err(|denied| {
@@ -139,12 +143,14 @@ impl EndUserAuthenticator {
                 invalid()
             }
         })?;
+
         let targets = claims.targets.ok_or_else(|| {
             refused(
                 "the token has no `targets` claim. Create a new token, and set `targets` to the \
                  capabilities or agents that the end user may call",
             )
         })?;
+
         let mut caller = self
             .caller(
                 Identity {
@@ -156,6 +162,7 @@ impl EndUserAuthenticator {
                 from,
             )
             .await?;
+
         caller.user.targets = Some(targets);
         caller.user.claims = claims.metadata;
         if let Some(tags) = claims.tags.filter(|tags| tags.as_str().starts_with('{')) {
@@ -178,6 +185,7 @@ impl EndUserAuthenticator {
             exp: f64,
             nbf: Option<f64>,
         }
+
         let now = self.core.environment.now();
         let settings = self
             .realtime
@@ -187,6 +195,7 @@ impl EndUserAuthenticator {
             .ok_or_else(invalid)?
             .settings;
         let provider = settings.jwks.as_ref().ok_or_else(invalid)?;
+
         // A provider's keys are public, so none of them may serve as a shared secret.
         let header = decode_header(jwt)
             .ok()
@@ -204,8 +213,10 @@ impl EndUserAuthenticator {
                  app's `jwks.url` is correct and reachable",
             ));
         }
+
         let mut validation = Validation::new(header.alg);
-        // The library checks only the signature: it knows neither the node's clock nor a token without `aud`.
+        // The library checks only the signature: it knows neither the node's clock nor a token
+        // without `aud`.
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;
@@ -219,6 +230,7 @@ impl EndUserAuthenticator {
                 )
             })?
             .claims;
+
         claims::check(provider, &claims).map_err(|problem| refused(&problem))?;
         let Payload { sub, exp, nbf } = claims
             .parse()
@@ -231,6 +243,7 @@ impl EndUserAuthenticator {
                 "the token is not valid yet, because its `nbf` (not before) time is in the future",
             ));
         }
+
         let identity = Identity {
             app,
             sub,
@@ -249,6 +262,7 @@ impl EndUserAuthenticator {
         if identity.expires_at <= self.core.environment.now() {
             return Err(expired());
         }
+
         check_name(&identity.sub, &self.core.limits)
             .map_err(|refusal| refused(refusal.named("sub").sentence()))?;
         let app = self
@@ -257,6 +271,7 @@ impl EndUserAuthenticator {
             .check(&identity)
             .await?
             .ok_or_else(invalid)?;
+
         let principal = Principal {
             credential: identity.credential(),
             kind: CredentialKind::Session,
@@ -268,6 +283,7 @@ impl EndUserAuthenticator {
             address: Some(from),
             tenant: Tenant::EndUser(app.owner, identity.credential()),
         };
+
         let user = EndUser {
             identity,
             settings: app.settings,

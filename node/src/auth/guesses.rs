@@ -1,9 +1,9 @@
 //! Locks out addresses that present more than a few wrong secrets a minute.
 //!
-//! Generated secrets have 256 random bits, so the lockout protects only the store and short secrets that people chose.
-//! It must not affect valid clients behind the same address. Known secrets are recognised from memory; an unknown one
-//! waits, within bounds, for one of a few lookup slots. If it gets none, the client is told to retry in a second, since
-//! the secret may be valid.
+//! Generated secrets have 256 random bits, so the lockout protects only the store and short secrets
+//! that people chose. It must not affect valid clients behind the same address. Known secrets are
+//! recognised from memory; an unknown one waits, within bounds, for one of a few lookup slots. If
+//! it gets none, the client is told to retry in a second, since the secret may be valid.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -37,9 +37,11 @@ pub(super) struct Lockout {
 const LOCKOUTS_MAX: usize = 65_536;
 /// Concurrent store lookups per locked-out address.
 const LOOK_UPS_MAX: usize = 4;
-/// Queued lookups per address: enough for a reconnecting fleet, and a quarter of a node's requests in flight.
+/// Queued lookups per address: enough for a reconnecting fleet, and a quarter of a node's requests
+/// in flight.
 const WAITING_MAX: usize = 1_024;
-/// Timeout of a queued lookup: long enough for a slow store, and shorter than clients' own timeouts.
+/// Timeout of a queued lookup: long enough for a slow store, and shorter than clients' own
+/// timeouts.
 const PERMIT_WITHIN: Duration = Duration::from_secs(5);
 /// Retry delay for a client that got no lookup slot. Short, because its secret may be valid.
 const PERMIT_RETRY_MS: u64 = 1_000;
@@ -94,7 +96,8 @@ impl Lockout {
         }
     }
 
-    /// Waits for a lookup slot. Fails on a full queue or a timeout, which reveals nothing about the secret.
+    /// Waits for a lookup slot. Fails on a full queue or a timeout, which reveals nothing about the
+    /// secret.
     pub async fn permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
         let _place = self.waiting.try_acquire().map_err(|_| no_permit())?;
         let permit =
@@ -126,11 +129,13 @@ mod tests {
             "203.0.113.2".parse().unwrap(),
             "127.0.0.1".parse().unwrap(),
         );
+
         for _ in 0..11 {
             assert!(guesses.lockout(guesser, 0).is_none());
             guesses.failed(guesser, 0);
             guesses.failed(local, 0);
         }
+
         let lockout = guesses.lockout(guesser, 1_000).unwrap();
         assert_eq!(lockout.refusal(1_000).retry_after_ms, Some(299_000));
         assert!(guesses.lockout(other, 1_000).is_none());
@@ -174,9 +179,11 @@ mod tests {
             tokio::spawn(async move { lockout.permit().await.map(drop) })
         });
         let waiting: Vec<_> = waiting.collect();
+
         while lockout.waiting.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
+
         let began = tokio::time::Instant::now();
         let refused = lockout.permit().await.unwrap_err();
         assert_eq!(
@@ -184,6 +191,7 @@ mod tests {
             (Some(1_000), Duration::ZERO),
             "the queue is full"
         );
+
         for permit in waiting {
             assert_eq!(
                 permit.await.unwrap().unwrap_err().retry_after_ms,

@@ -104,6 +104,7 @@ impl Jwks {
             .providers
             .upsert((app, url.to_owned()), |provider| provider.clone());
         let known = provider.set.lock().find(kid, now);
+
         // Only those without a key wait for another's fetch.
         let fetching = if known.is_empty() {
             Some(provider.fetching.lock().await)
@@ -124,6 +125,7 @@ impl Jwks {
                 }
             }
         }
+
         provider.set.lock().find(kid, now)
     }
 }

@@ -1,11 +1,12 @@
 //! Authentication: from a secret to its credential, agent and user.
 //!
-//! The credential is checked before the address, so a lockout slows only guesses. A missing secret, or one that was
-//! once valid, is not a guess.
+//! The credential is checked before the address, so a lockout slows only guesses. A missing secret,
+//! or one that was once valid, is not a guess.
 //!
-//! A successful check is cached for a second, for new connections, for chunks and for every request from a
-//! locked-out address. A fleet that connects at once thus costs one read and no further thread hops. Revocations are consulted every time, so
-//! the cache never admits a revoked credential.
+//! A successful check is cached for a second, for new connections, for chunks and for every request
+//! from a locked-out address. A fleet that connects at once thus costs one read and no further
+//! thread hops. Revocations are consulted every time, so the cache never admits a revoked
+//! credential.
 
 mod cache;
 pub mod end_users;
@@ -68,7 +69,8 @@ enum SecretLookup {
     Nobodys,
 }
 
-/// How long a cached check is trusted, for new sockets, chunks and locked-out addresses. Revocations are always consulted.
+/// How long a cached check is trusted, for new sockets, chunks and locked-out addresses.
+/// Revocations are always consulted.
 const RECENT_MS: u64 = 1_000;
 /// Log rate per address, credential and reason.
 const REJECTION_LOG_RATE: Rate = Rate {
@@ -109,7 +111,8 @@ impl Authenticator {
         Err(ErrorCode::Forbidden.into())
     }
 
-    /// Like [`Self::operator`], but a mismatch does not count as a guess: for endpoints that others may call too.
+    /// Like [`Self::operator`], but a mismatch does not count as a guess: for endpoints that others
+    /// may call too.
     #[must_use]
     pub fn is_operator(&self, secret: Option<&Secret>, from: IpAddr) -> bool {
         let is_theirs = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
@@ -123,8 +126,8 @@ impl Authenticator {
         secret.hash() == self.operator.hash
     }
 
-    /// Like [`Self::caller`] for a new connection, without loading the agent. A stopped agent is rejected like a wrong
-    /// secret.
+    /// Like [`Self::caller`] for a new connection, without loading the agent. A stopped agent is
+    /// rejected like a wrong secret.
     pub async fn connecting(
         &self,
         secret: Option<&Secret>,
@@ -136,6 +139,7 @@ impl Authenticator {
             self.tell(from, Some(checked.credential.id), "agent stopped");
             return Err(refused(REFUSED));
         }
+
         let credential = checked.credential.id;
         let connecting = self.principal_of(checked, choice, from).await;
         connecting.inspect_err(|_| {
@@ -150,8 +154,8 @@ impl Authenticator {
     /// Authenticates a secret. `choice` names the agent a user wants to act as.
     ///
     /// # Errors
-    /// The secret is missing, unknown, revoked or expired; the agent is stopped or not the user's; or the secret is
-    /// unknown and the address is locked out.
+    /// The secret is missing, unknown, revoked or expired; the agent is stopped or not the user's;
+    /// or the secret is unknown and the address is locked out.
     pub async fn caller(
         &self,
         secret: Option<&Secret>,
@@ -162,8 +166,9 @@ impl Authenticator {
         self.as_agent(checked, choice, from).await
     }
 
-    /// Like [`Self::caller`], for the requests that every task makes. A lone node sees each revocation and each change of a
-    /// profile, so it may remember the check. The agent's task counts can then be a second old.
+    /// Like [`Self::caller`], for the requests that every task makes. A lone node sees each
+    /// revocation and each change of a profile, so it may remember the check. The agent's task
+    /// counts can then be a second old.
     pub async fn frequent_caller(
         &self,
         secret: Option<&Secret>,
@@ -176,6 +181,7 @@ impl Authenticator {
         else {
             return self.caller(secret, choice, from).await;
         };
+
         let checked = match self.memory.recall(&hash) {
             Some(CachedSecret::Live(checked)) if self.is_recent(&checked, true, from) => checked,
             _ => {
@@ -214,9 +220,12 @@ impl Authenticator {
                 Err(ErrorCode::Forbidden.into())
             };
         }
+
         let agent = chosen(choice).and_then(|choice| choice.parse().ok());
         let lookup = (checked.at_ms, checked.as_of);
-        // The credential was checked before the agent was read, so a stop since then is among the ends that count.
+
+        // The credential was checked before the agent was read, so a stop since then is among the
+        // ends that count.
         let remembered = self.principal_as(&checked, agent, from);
         let acting = agent.map(|agent| (credential.id, agent));
         if acting.is_some_and(|acting| self.memory.has_acted(acting, lookup))
@@ -224,6 +233,7 @@ impl Authenticator {
         {
             return Ok(remembered);
         }
+
         let caller = Box::pin(self.as_agent(checked, choice, from)).await?;
         if let Some(acting) = acting {
             self.memory.note_acting(acting, lookup);
@@ -266,6 +276,7 @@ impl Authenticator {
                         Some(agent.ok_or_else(not_theirs)?)
                     }
                 };
+
                 let chosen = agent.as_ref().map(|agent| agent.id);
                 let principal = self.principal_as(&checked, chosen, from);
                 Ok(Caller {
@@ -277,8 +288,8 @@ impl Authenticator {
         }
     }
 
-    /// Identifies a secret; `None` if it grants nothing. Counting guesses is left to endpoints that require a
-    /// credential.
+    /// Identifies a secret; `None` if it grants nothing. Counting guesses is left to endpoints that
+    /// require a credential.
     ///
     /// # Errors
     /// The store is unavailable, or the address is locked out and has too many lookups queued.
@@ -296,8 +307,8 @@ impl Authenticator {
         }
     }
 
-    /// Like [`Self::known`], where credentials are optional. An expired or revoked user token is an error, because its
-    /// sender does not intend to be anonymous.
+    /// Like [`Self::known`], where credentials are optional. An expired or revoked user token is an
+    /// error, because its sender does not intend to be anonymous.
     pub async fn known_if_shown(
         &self,
         secret: Option<&Secret>,
@@ -306,6 +317,7 @@ impl Authenticator {
         let Some(secret) = secret else {
             return Ok(None);
         };
+
         match self.look_up(secret, from, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
             SecretLookup::Ended(end) if end.kind == CredentialKind::UserToken => {
@@ -327,6 +339,7 @@ impl Authenticator {
             self.tell(from, None, "no credential");
             return Err(refused(ABSENT));
         };
+
         let now_ms = self.now_ms();
         let lockout = self.guesses.lockout(from, now_ms);
         match (self.look_up(secret, from, wants_agent).await?, lockout) {
@@ -349,6 +362,7 @@ impl Authenticator {
                 self.tell(from, None, "unknown");
             }
         }
+
         Err(refused(REFUSED))
     }
 
@@ -364,6 +378,7 @@ impl Authenticator {
         if let Some(found) = remembered() {
             return Ok(found);
         }
+
         let _permit = match &lockout {
             Some(lockout) if self.memory.recall(&hash).is_none() => {
                 let permit = lockout.permit().await;
@@ -374,6 +389,7 @@ impl Authenticator {
                         "too many requests are waiting for authentication",
                     )
                 })?;
+
                 // An earlier request in the queue may have cached the same secret.
                 if let Some(found) = remembered() {
                     return Ok(found);
@@ -382,8 +398,10 @@ impl Authenticator {
             }
             _ => None,
         };
+
         let now_ms = self.now_ms();
-        // Taken before the read, so that a concurrent revocation also closes the connection being opened.
+        // Taken before the read, so that a concurrent revocation also closes the connection being
+        // opened.
         let as_of = self.core.connections.ends();
         let changes = self.core.online.changes();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
@@ -394,10 +412,12 @@ impl Authenticator {
             }
             Err(error) => return Err(error.into()),
         };
+
         if let Some(end) = End::of(&credential, self.core.environment.now()) {
             self.memory.remember(&hash, CachedSecret::Ended(end));
             return Ok(SecretLookup::Ended(end));
         }
+
         let may_act = agent
             .as_ref()
             .is_none_or(|agent| agent.status.may_connect());
@@ -405,6 +425,7 @@ impl Authenticator {
             Owner::User(user) => Some(user),
             Owner::Agent(_) => agent.as_ref().and_then(|agent| agent.owner),
         };
+
         let credential = Arc::new(credential);
         let agent = agent.map(Arc::new);
         let checked = Checked {
@@ -416,6 +437,7 @@ impl Authenticator {
             changes,
             at_ms: now_ms,
         };
+
         // Agent records are large, so here they are cached only during a lockout.
         let kept = checked.agent.clone().filter(|_| lockout.is_some());
         self.memory.remember(
@@ -464,6 +486,7 @@ impl Authenticator {
             Owner::Agent(agent) => Some(agent),
             Owner::User(_) => None,
         };
+
         let has_agent = agent.is_some() && *changes == self.core.online.changes();
         self.now_ms().saturating_sub(*at_ms) < RECENT_MS
             && credential.is_live(self.core.environment.now())

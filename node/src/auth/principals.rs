@@ -11,7 +11,8 @@ use super::cache::{CachedSecret, Checked};
 use crate::addresses::limit_key;
 
 impl Authenticator {
-    /// The tenant of a secret as far as the cache knows it, without a read of the store. It grants nothing.
+    /// The tenant of a secret as far as the cache knows it, without a read of the store. It grants
+    /// nothing.
     #[must_use]
     pub fn tenant(&self, secret: Option<&Secret>, from: IpAddr) -> Tenant {
         let hash = secret.map(Secret::hash);

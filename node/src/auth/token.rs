@@ -16,7 +16,8 @@ pub fn key_of(token: &str) -> Option<AppKeyId> {
 /// The token's claims, if its signature is valid.
 #[must_use]
 pub fn verify(token: &str, secret: &str) -> Option<Claims> {
-    // The algorithm is fixed, never taken from the token. Times are checked later, with the other claims.
+    // The algorithm is fixed, never taken from the token. Times are checked later, with the other
+    // claims.
     let mut validation = Validation::new(Algorithm::HS256);
     validation.required_spec_claims.clear();
     validation.validate_exp = false;
@@ -67,6 +68,7 @@ mod tests {
         assert_eq!((read.sub.as_deref(), read.exp), (Some("a"), Some(1.5)));
         assert!(verify(&token, "other").is_none());
         assert!(verify(&token[..token.len() - 1], "secret").is_none());
+
         let part = |value: &serde_json::Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let signature = token.rsplit('.').next().unwrap();
         for algorithm in ["none", "HS384", "RS256"] {
@@ -78,6 +80,7 @@ mod tests {
                 "{algorithm}"
             );
         }
+
         for nothing in ["", "a.b.c", "pk_live_01010101010101010101010101010101"] {
             assert_eq!(key_of(nothing), None, "{nothing}");
         }

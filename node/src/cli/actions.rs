@@ -205,6 +205,7 @@ pub(super) async fn erase(
         let name = json!(name);
         return Err(format!("no data was found for the end user {name}. {causes} {advice}").into());
     }
+
     print(&serde_json::to_string_pretty(&answer)?);
     if answer["removed"] == false {
         output::note(

@@ -91,13 +91,15 @@ async fn check_token(server: &Server) -> Result<(), RunError> {
     if server.token.as_deref().and_then(config::given).is_none() {
         return Ok(());
     }
+
     let client = server.client()?;
     match client
         .send(Method::GET, "/api/v1/agents?limit=1", None)
         .await
     {
         Err(unknown @ RequestError::Refused { status: 401, .. }) => {
-            // Older nodes list agents for their owners alone, and say so to the operator with 401, too.
+            // Older nodes list agents for their owners alone, and say so to the operator with 401,
+            // too.
             let as_operator = client
                 .send(Method::GET, "/api/v1/admin/users?limit=1", None)
                 .await;
@@ -135,9 +137,11 @@ pub(super) async fn run(command: AgentCommand) -> Result<(), RunError> {
                 "base_price": base_price,
                 "public_key": public_key,
             }});
+
             if owned {
                 return show(&server, Method::POST, "/api/v1/agents", Some(body)).await;
             }
+
             check_token(&server).await?;
             show(&server, Method::POST, "/api/v1/agents/register", Some(body)).await
         }

@@ -144,6 +144,7 @@ pub(super) async fn run(command: AppCommand) -> Result<(), RunError> {
                 "actions": restriction("--action", &action)?,
                 "allowed_origins": restriction("--origin", &origin)?,
             });
+
             show(
                 &server,
                 Method::POST,
@@ -179,6 +180,7 @@ pub(super) async fn run(command: AppCommand) -> Result<(), RunError> {
             if let Some(warning) = warning {
                 output::note(&warning);
             }
+
             let path = format!(
                 "{}/namespaces/{}",
                 path_of(&app),

@@ -26,7 +26,8 @@ const TO_REPEAT: &str = "All changes made after the backup are undone. Before yo
 
 /// Copies the configured store into a file. Returns the message to print.
 ///
-/// Damaged rows make it fail only after the copy is written, since one damaged task must not leave the others without a backup.
+/// Damaged rows make it fail only after the copy is written, since one damaged task must not leave
+/// the others without a backup.
 pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
     let folder = folder(config)?;
     if file == Path::new(STANDARD_OUTPUT) {
@@ -34,6 +35,7 @@ pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
         std::io::copy(&mut copy, &mut std::io::stdout())?;
         return require_intact(damage).map(|()| String::new());
     }
+
     backup::back_up(folder, file, overwrite).map_err(backup::problem)?;
     require_intact(damage_in(file)?)?;
     let bytes = file.metadata()?.len();
@@ -59,11 +61,13 @@ fn require_intact(damage: Option<String>) -> Result<(), RunError> {
     }
 }
 
-/// Makes a backup in the temporary folder, so that it needs no room beside the store. The file is open and has no name
-/// any more, so nothing is left behind if the reader never finishes. Also returns its damage.
+/// Makes a backup in the temporary folder, so that it needs no room beside the store. The file is
+/// open and has no name any more, so nothing is left behind if the reader never finishes. Also
+/// returns its damage.
 fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
     let mut scratch = tempfile::Builder::new();
     scratch.prefix("muster-backup-");
+
     // A container may have no writable folder but the store's.
     let scratch = scratch.tempdir().or_else(|_| scratch.tempdir_in(folder))?;
     let copy = scratch.path().join("backup.db");
@@ -90,6 +94,7 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
         muster_platform::system_clock::own_time(),
     )
     .map_err(backup::problem)?;
+
     let mut done = format!(
         "Restored {} into {}. Start the node.\n{TO_REPEAT}",
         file.display(),
@@ -98,10 +103,12 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     if let Some(damage) = damage_in(&folder.join(STORE))? {
         done = format!("{done}\nThe store has {damage}. {DAMAGE_ADVICE}");
     }
+
     let has_own = config::operator_token().is_some_and(|token| !token.trim().is_empty());
     if has_own || operator_token::is_kept(folder) {
         return Ok(done);
     }
+
     // The store has but its hash, and makes no new one.
     Ok(format!(
         "{done}\nThe restored store uses the same operator token as the original store, but the backup \
@@ -128,6 +135,7 @@ pub(super) async fn mark_restored(config: &Config) -> Result<(), RunError> {
             .into());
         }
     };
+
     let opened = opened.map_err(backup::problem)?;
     let marked = opened
         .mark_restored(muster_platform::system_clock::own_time())

@@ -1,7 +1,8 @@
-//! `muster bench`: streams chunks from providers to readers over real sockets, and reports throughput and latency.
+//! `muster bench`: streams chunks from providers to readers over real sockets, and reports
+//! throughput and latency.
 //!
-//! Each stream has one chunk in flight, so the load slows down with the node and cannot pile up. `MUSTER_URL` is
-//! ignored: only an explicit `--url` puts load on an existing node.
+//! Each stream has one chunk in flight, so the load slows down with the node and cannot pile up.
+//! `MUSTER_URL` is ignored: only an explicit `--url` puts load on an existing node.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -101,6 +102,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
         name,
         stop: CancellationToken::new(),
     };
+
     let stop = bench.stop.clone();
     tokio::spawn(async move {
         asked_to_stop().await;
@@ -113,6 +115,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
         json,
         ..
     } = &bench.arguments;
+
     let rows = if let Some(url) = url {
         let server = Server {
             url: Some(url.clone()),
@@ -132,6 +135,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
         }
         rows?
     };
+
     print(&if *json {
         output::json_array(rows)
     } else {
@@ -156,6 +160,7 @@ impl Bench {
         config.limits.chunks_per_agent = unlimited;
         config.limits.messages_per_socket = unlimited;
         config.limits.follow_changes();
+
         let token = Secret::generate_operator(self.environment.random())
             .reveal()
             .to_owned();
@@ -176,6 +181,7 @@ impl Bench {
         let issued = post(operator, &tokens, json!({})).await?;
         let owner = operator.with_token(&text(&issued["token"]));
         let mut cleanup = Cleanup::new();
+
         // The providers stay connected until the cleanup has completed their tasks.
         let mut streams = Vec::new();
         let rows = match Box::pin(self.open_streams(operator, &owner, &mut cleanup)).await {
@@ -185,6 +191,7 @@ impl Bench {
             }
             Err(error) => Err(error),
         };
+
         let cleaned = async {
             for (client, path, body) in cleanup.iter().rev() {
                 client.send(Method::PUT, path, Some(body)).await?;
@@ -195,6 +202,7 @@ impl Bench {
             );
             operator.send(Method::DELETE, &token, None).await
         };
+
         if let Err(error) = cleaned.await {
             output::note(&format!(
                 "The benchmark could not clean up after itself ({error}). Run `muster agents {}` to \
@@ -202,6 +210,7 @@ impl Bench {
                 self.name
             ));
         }
+
         rows
     }
 
@@ -221,6 +230,7 @@ impl Bench {
             "pricing_model": "fixed",
             "base_price": "0",
         });
+
         let registered = post(owner, "/agents", json!({ "agent": agent })).await?;
         let id = text(&registered["agent"]["id"]);
         cleanup.push((
@@ -248,6 +258,7 @@ impl Bench {
                 format!("/api/v1/tasks/{task}/complete"),
                 json!({ "output": "done" }),
             ));
+
             let provider = Join::open(&agent, "/socket/agent", &format!("agent:{id}")).await?;
             // Reads with the provider's key, because joins are rate-limited per agent.
             let reader =
@@ -258,6 +269,7 @@ impl Bench {
                 reader,
             });
         }
+
         Ok(streams)
     }
 
@@ -276,6 +288,7 @@ impl Bench {
             .map_err(|error| {
                 format!("{error}\nLower --rate or --streams, and read the node's log.")
             })?;
+
         let elapsed_us = self.environment.monotonic_us() - started_us;
         let (acknowledged, delivered) = samples.into_iter().flatten().unzip();
         Ok(vec![
@@ -304,15 +317,18 @@ impl Bench {
             .or(self.arguments.url.is_some().then_some(REMOTE_RATE));
         let mut pace = rate.map(|rate| tokio::time::interval(Duration::from_secs(1) / rate));
         let mut samples = Vec::new();
+
         for seq in 1..=chunks {
             if let Some(pace) = &mut pace {
                 pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
                 pace.tick().await;
             }
+
             let sent_us = self.environment.monotonic_us();
             if sent_us >= end_us || self.stop.is_cancelled() {
                 break;
             }
+
             let elapsed_us = || self.environment.monotonic_us() - sent_us;
             let acknowledged = async {
                 provider
@@ -320,6 +336,7 @@ impl Bench {
                     .await
                     .map(|_| elapsed_us())
             };
+
             let delivered = async {
                 match tokio::time::timeout(DELIVERY_TIMEOUT, reader.wait_for(STREAM_CHUNK)).await {
                     Ok(Ok(read)) if read["seq"] == seq && read["content"] == chunk["content"] => {
@@ -333,6 +350,7 @@ impl Bench {
             };
             samples.push(tokio::try_join!(acknowledged, delivered)?);
         }
+
         Ok(samples)
     }
 }
@@ -345,6 +363,7 @@ fn summary(measure: &str, mut samples_us: Vec<u64>, elapsed_us: u64) -> Value {
             .get((count * percent).div_ceil(100).saturating_sub(1))
             .map(|us| *us as f64 / 1_000.0)
     };
+
     json!({
         "measure": measure,
         "count": count,

@@ -1,4 +1,5 @@
-//! `muster bulk`: counts the tasks that match a filter, asks, and then retries, cancels or answers them.
+//! `muster bulk`: counts the tasks that match a filter, asks, and then retries, cancels or answers
+//! them.
 
 use std::io::IsTerminal;
 
@@ -126,6 +127,7 @@ pub(super) async fn run(command: BulkCommand) -> Result<(), RunError> {
             ));
             refused += 1;
         }
+
         done += result["done"].as_u64().unwrap_or(0);
         print(&format!("Done: {done} of {count}"));
         request["cursor"] = result["cursor"].take();

@@ -27,13 +27,16 @@ pub(super) async fn run(mut arguments: Serve) -> Result<(), RunError> {
     if config.log.level == defaults.log.level {
         config.log.level = "warn".into();
     }
+
     if config.log.format == LogFormat::Auto {
         config.log.format = LogFormat::Text;
     }
+
     logging::start(&config.log)?;
     for warning in config::warnings(&config)? {
         tracing::warn!("{warning}");
     }
+
     serve::raise_descriptors();
     let token = config::operator_token().or_else(|| operator_token::kept(&config.store.data_dir));
     let token = token.as_deref().and_then(Secret::presented);
@@ -44,6 +47,7 @@ pub(super) async fn run(mut arguments: Serve) -> Result<(), RunError> {
         Some(token.reveal().to_owned()),
     ))
     .await?;
+
     if let Err(error) = Box::pin(set_up(&node, &config, token)).await {
         node.drain().await;
         return Err(error);
@@ -59,6 +63,7 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
         std::fs::write(folder.join(URL_FILE), &url)?;
         std::fs::write(folder.join(".gitignore"), "*\n")?;
     }
+
     let roots = roots(&url, config.http.tls_certificate.as_deref())?;
     let client = HttpClient::new(&url, Some(token.reveal().to_owned()), roots);
     let report = init::set_up(&client, init::Keep::AnyUsersKeys).await?;
@@ -66,12 +71,14 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
         "Muster is serving at {url}, with its store in {}.\n{report}",
         folder.display()
     ));
+
     print(&format!("Console: {}", node.console_link(token)));
     print("Start a worker in this folder, then try it: muster run CAPABILITY TEXT");
     Ok(())
 }
 
-/// The address and the operator's token of the node that `muster dev` has run in the current folder.
+/// The address and the operator's token of the node that `muster dev` has run in the current
+/// folder.
 pub(super) fn local_node() -> Option<(String, String)> {
     let folder = Path::new(FOLDER);
     std::fs::read_to_string(folder.join(URL_FILE))

@@ -76,6 +76,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
         ),
         ("sort_by", Some(arguments.sort_by)),
     ];
+
     let filters: String = filters
         .iter()
         .map(|(name, value)| parameter(name, value.as_deref()))
@@ -87,6 +88,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
     } = lists::fetch_from(&client, PATH, &filters, limit)
         .await
         .map_err(with_advice)?;
+
     if arguments.json {
         print(&output::json_array(rows));
     } else if rows.is_empty() {
@@ -94,6 +96,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
     } else {
         print(&output::table(COLUMNS, &rows, now));
     }
+
     if has_more {
         output::note(&format!(
             "Showing the first {limit}. Use --limit N to show more."

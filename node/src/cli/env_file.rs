@@ -1,7 +1,7 @@
 //! Sets variables in `./.env`, and keeps all else that is there.
 //!
-//! The file is written in place. A new file in its stead would lose its owner, mode, access list and other names, and
-//! cannot replace a file that is mounted into a container.
+//! The file is written in place. A new file in its stead would lose its owner, mode, access list
+//! and other names, and cannot replace a file that is mounted into a container.
 
 mod assignments;
 
@@ -33,6 +33,7 @@ impl EnvFile {
                  `python -m venv .venv`.",
             )));
         }
+
         // Reading a named pipe could wait for ever.
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(named(io::Error::other(
@@ -40,6 +41,7 @@ impl EnvFile {
                  another folder.",
             )));
         }
+
         let stored = match fs::read(ENV_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(named)?,
@@ -61,6 +63,7 @@ impl EnvFile {
         for (name, value) in variables {
             self.content = with_variable(&self.content, name, value);
         }
+
         let new = encoded_like(&self.stored, &self.content);
         if new != self.stored {
             open()
@@ -68,11 +71,13 @@ impl EnvFile {
                 .map_err(named)?;
             self.stored = new;
         }
+
         Ok(())
     }
 }
 
-/// Fails if the file is there and cannot be written, before a key is issued that would then be lost.
+/// Fails if the file is there and cannot be written, before a key is issued that would then be
+/// lost.
 pub(super) fn require_writable() -> io::Result<()> {
     match OpenOptions::new().write(true).open(ENV_FILE) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(error)),
@@ -102,8 +107,8 @@ fn encoded_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Only its owner may read a new file, since it holds keys. What root makes belongs to the folder's owner, whose
-/// programs read it.
+/// Only its owner may read a new file, since it holds keys. What root makes belongs to the folder's
+/// owner, whose programs read it.
 fn open() -> io::Result<File> {
     let is_new = fs::symlink_metadata(ENV_FILE).is_err();
     let file = OpenOptions::new()
@@ -113,6 +118,7 @@ fn open() -> io::Result<File> {
         .truncate(false)
         .mode(OWNER_ONLY)
         .open(ENV_FILE)?;
+
     if is_new && rustix::process::geteuid().is_root() {
         let folder = fs::metadata(".")?;
         // Some mounts have one owner for all files, and refuse this.
@@ -135,6 +141,7 @@ fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
         file.set_len(old_length)?;
         return Err(error);
     }
+
     file.write_all_at(content, 0)?;
     file.set_len(content.len() as u64)?;
     file.sync_all()

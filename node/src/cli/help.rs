@@ -47,6 +47,7 @@ pub(super) fn grouped(program: Command) -> Command {
             lines.push(format!("  {literal}{name:<12}{literal:#} {about}"));
         }
     }
+
     lines.push(format!("\n{heading}Options:{heading:#}"));
     lines
         .push("{options}\n\nRun `muster help COMMAND` to see the options of a command.".to_owned());

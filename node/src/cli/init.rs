@@ -1,4 +1,5 @@
-//! `muster init`: makes what a project needs on a node, and writes its keys to `./.env`. It makes nothing twice.
+//! `muster init`: makes what a project needs on a node, and writes its keys to `./.env`. It makes
+//! nothing twice.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -73,6 +74,7 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
         Some(old) if old == client.url() => "kept",
         Some(_) => "new; the old value is now commented out",
     };
+
     let mut report = vec![format!("{URL}: {url_outcome}")];
     let mut missing = Vec::new();
     for (variable, role) in KEYS {
@@ -85,12 +87,14 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
             missing.push((variable, role));
         }
     }
+
     let mut variables = vec![(URL, client.url().to_owned())];
     if !missing.is_empty() {
         env_file::require_writable()?;
         let keys = issue_keys(client, &account, &missing).await?;
         variables.extend(missing.iter().map(|(variable, _)| *variable).zip(keys));
     }
+
     // Issuing keys takes a while, in which somebody may have saved the file.
     file = EnvFile::read()?;
     file.set(&variables)?;
@@ -102,13 +106,16 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
         .with_token(&key)
         .send(Method::GET, "/api/v1/agents/me", None)
         .await?;
-    // Only `task.publish` needs this, so a token that cannot change the app does not stop a project from starting.
+
+    // Only `task.publish` needs this, so a token that cannot change the app does not stop a project
+    // from starting.
     if let Err(error) = bind_to_app(client, &workers).await {
         output::note(&format!(
             "Could not give the workers permission to publish to the realtime channels of the app {NAME}: \
              {error}"
         ));
     }
+
     file = EnvFile::read()?;
     let obstacle = obstacle_to_signing_key(&file, &workers)?;
     if obstacle.is_none() {
@@ -117,6 +124,7 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
             STANDARD.encode(system_clock::environment().random::<32>()),
         )])?;
     }
+
     report.push(format!("{SIGNING_KEY}: {}", obstacle.unwrap_or("new")));
     note_overrides(&file)?;
     if (!missing.is_empty() || obstacle.is_none()) && env_file::is_readable_by_all() {
@@ -124,11 +132,13 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
             "Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.",
         );
     }
+
     report.push("These variables are in ./.env. Keep that file out of git.".to_owned());
     Ok(report.join("\n"))
 }
 
-/// Why no signing key is written, if there is a reason. The libraries register the public key when they first need it.
+/// Why no signing key is written, if there is a reason. The libraries register the public key when
+/// they first need it.
 fn obstacle_to_signing_key(
     file: &EnvFile,
     workers: &Value,
@@ -152,18 +162,21 @@ fn obstacle_to_signing_key(
     })
 }
 
-/// Lets the workers publish to the app's channels. An agent that was made by hand, or has an app, stays as it is.
+/// Lets the workers publish to the app's channels. An agent that was made by hand, or has an app,
+/// stays as it is.
 async fn bind_to_app(client: &HttpClient, workers: &Value) -> Result<(), RequestError> {
     let id = &workers["id"];
     let owner = &workers["owner_user_id"];
     if workers["did"] != did_of("workers", &text(owner)) {
         return Ok(());
     }
+
     let apps = lists::fetch_from(client, APPS, "", usize::MAX).await?.rows;
     let agents_of = |app: &Value| app["agents"].as_array().cloned().unwrap_or_default();
     if apps.iter().any(|app| agents_of(app).contains(id)) {
         return Ok(());
     }
+
     if let Some(app) = apps
         .iter()
         .rfind(|app| app["name"] == NAME && app["owner_user_id"] == *owner)
@@ -178,6 +191,7 @@ async fn bind_to_app(client: &HttpClient, workers: &Value) -> Result<(), Request
             )
             .await?;
     }
+
     Ok(())
 }
 
@@ -196,6 +210,7 @@ fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
             ));
         }
     }
+
     Ok(())
 }
 
@@ -231,6 +246,7 @@ async fn check_key(
     let Some(key) = bare_token(key) else {
         return Ok(SavedKey::Refused);
     };
+
     let agent = match client.with_token(&key).envelope("/api/v1/agents/me").await {
         Ok(agent) => agent,
         Err(error) if error.is_transient() => return Err(error),
@@ -255,6 +271,7 @@ async fn issue_keys(
     if !account.is_operator {
         return issue_as_user(client, wanted).await;
     }
+
     let user = find_or_create(client, USERS).await?;
     let tokens = format!("{USERS}/{}/tokens", text(&user["id"]));
     let token = post(client, &tokens, json!({ "label": "muster init" })).await?;
@@ -293,8 +310,10 @@ async fn issue_as_user(
             )
             .await?;
         }
+
         keys.push(key);
     }
+
     Ok(keys)
 }
 
@@ -309,6 +328,7 @@ async fn agent_with_key(
         let issued = post(user, &format!("{AGENTS}/{did}/credentials"), json!({})).await?;
         return Ok((agent["id"].clone(), text(&issued["api_key"])));
     }
+
     let agent = json!({
         "name": role, "did": did, "capabilities": [], "pricing_model": "fixed", "base_price": "0",
         "visible_to": "owner", "takes_work_from": "owner",

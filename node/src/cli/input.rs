@@ -1,4 +1,5 @@
-//! Reads the values that several commands take: tags, amounts, JSON, and text from a file or a pipe.
+//! Reads the values that several commands take: tags, amounts, JSON, and text from a file or a
+//! pipe.
 
 use std::io::{self, Read};
 
@@ -23,6 +24,7 @@ pub(super) fn tags_of(
             }
         }
     }
+
     Ok(all)
 }
 

@@ -1,4 +1,5 @@
-//! `muster agents`, `tasks`, `failures`, `rules` and the other admin lists, as tables or JSON arrays.
+//! `muster agents`, `tasks`, `failures`, `rules` and the other admin lists, as tables or JSON
+//! arrays.
 
 use clap::{Args, Subcommand};
 use muster_agents::http_client::{HttpClient, RequestError};
@@ -301,12 +302,14 @@ pub(super) fn task_status(task: &Value) -> String {
         .flatten()
         .map(output::text)
         .collect();
+
     if task["held_by"].is_string() {
         return format!("held by {}", output::text(&task["held_by"]));
     }
     if !reasons.is_empty() {
         return format!("waiting for {}", reasons.join(", "));
     }
+
     let flag = ["stuck", "waiting"]
         .into_iter()
         .find(|flag| task[*flag] == true);
@@ -347,6 +350,7 @@ pub(super) async fn fetch_from(
         if let Value::Array(page) = answer["data"].take() {
             rows.extend(page);
         }
+
         cursor = parameter("cursor", answer["meta"]["pagination"]["cursor"].as_str());
         if cursor.is_empty() || rows.len() >= limit {
             let has_more = !cursor.is_empty() || rows.len() > limit;
@@ -376,6 +380,7 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         }
         _ => Vec::new(),
     };
+
     let (name, columns, [search, status, capability], options) = match command {
         ListCommand::Agents {
             search,
@@ -446,6 +451,7 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         ),
         ListCommand::Keys(options) => ("keys", KEYS, [None, None, None], options),
     };
+
     let filters = [
         ("q", search),
         (
@@ -476,6 +482,7 @@ pub(super) async fn show(
     } else {
         options.limit as usize
     };
+
     let Listing {
         rows,
         has_more,
@@ -491,6 +498,7 @@ pub(super) async fn show(
     } else {
         print(&output::table(columns, &rows, now));
     }
+
     if has_more {
         let is_by_age = !matches!(
             path,
@@ -501,5 +509,6 @@ pub(super) async fn show(
             "Showing the {which} {limit}. Use --limit N or --all to show more."
         ));
     }
+
     Ok(())
 }

@@ -235,12 +235,14 @@ impl Serve {
         if let Some(transport) = self.cluster_transport {
             flags.push(("cluster.transport".into(), json!(transport).to_string()));
         }
+
         // A variable may name it, from a file that keeps quotes and line ends.
         let file = self.config.map(|path| {
             path.to_str()
                 .and_then(config::given)
                 .map_or(path.clone(), PathBuf::from)
         });
+
         config::load(&Sources {
             file,
             environment: config::environment()?,
@@ -308,6 +310,7 @@ impl Server {
                 roots(&url, self.ca.as_deref())?,
             ));
         }
+
         let url = config::given(&self.url.clone().unwrap_or_else(config::local_url)).ok_or(
             "--url or MUSTER_URL is empty. Set it to the URL of a node, such as http://127.0.0.1:4000.",
         )?;
@@ -316,6 +319,7 @@ impl Server {
             token.and_then(bare_token),
             roots(&url, self.ca.as_deref())?,
         );
+
         Ok(if self.url.is_none() {
             client.without_proxy()
         } else {

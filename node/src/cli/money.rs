@@ -1,4 +1,5 @@
-//! `muster money`: credits accounts, lists balances, transactions and payment channels, and resolves disputes.
+//! `muster money`: credits accounts, lists balances, transactions and payment channels, and
+//! resolves disputes.
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -156,6 +157,7 @@ async fn agent_id(client: &HttpClient, name: &str) -> Result<Value, RunError> {
     if let Ok(id) = name.parse::<AgentId>() {
         return Ok(json!(id));
     }
+
     let similar = lists::fetch(client, "agents", &parameter("q", Some(name)), usize::MAX)
         .await?
         .rows;
@@ -186,6 +188,7 @@ async fn credit(
             u64::from_be_bytes(system_clock::environment().random())
         )
     });
+
     let (field, id) = if user {
         ("user_id", json!(account))
     } else {
@@ -205,6 +208,7 @@ async fn credit(
         }
         moved => moved?,
     };
+
     if json {
         print(&output::json_array(vec![moved]));
     } else {
@@ -219,6 +223,7 @@ async fn credit(
             "{done} {amount} to {account}, which has {available} {currency} available"
         )));
     }
+
     Ok(())
 }
 
@@ -237,6 +242,7 @@ async fn resolve(
         .client()?
         .send(Method::POST, &path, Some(&request))
         .await?;
+
     if json {
         print(&output::json_array(vec![channel]));
     } else {
@@ -246,5 +252,6 @@ async fn resolve(
             id.trim()
         ));
     }
+
     Ok(())
 }

@@ -70,12 +70,14 @@ pub(super) async fn run(
         } else {
             "Sent"
         };
+
         print(&format!(
             "{done} to task {}",
             output::text(&receipt["task_id"])
         ));
         return Ok(());
     }
+
     request["tags"] = Value::Object(input::tags_of("--tag", &tag)?);
     let mut reached = 0;
     let mut refused = 0;
@@ -88,12 +90,14 @@ pub(super) async fn run(
             output::note(&format!("{task}: {message}"));
             refused += 1;
         }
+
         reached += result["tasks"].as_u64().unwrap_or(0);
         request["cursor"] = result["cursor"].take();
         if request["cursor"].is_null() {
             break;
         }
     }
+
     print(&format!("Tasks that have the event: {reached}"));
     if refused == 0 {
         Ok(())

@@ -1,5 +1,5 @@
-//! Delivers the operator token generated at first start. It is printed only to a terminal and otherwise written to a
-//! file, because program output often ends up in widely readable logs.
+//! Delivers the operator token generated at first start. It is printed only to a terminal and
+//! otherwise written to a file, because program output often ends up in widely readable logs.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -15,6 +15,7 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
     if std::io::stdout().is_terminal() {
         return format!("operator token, shown this once: {}", token.reveal());
     }
+
     let path = folder.join(FILE);
     match keep(token, folder) {
         Ok(()) => format!(

@@ -97,6 +97,7 @@ fn cell(row: &Value, (_, pointer, format): &Column, now: Timestamp, chars_max: u
         }
         Format::With(show) => show(value),
     };
+
     // Other commands need the whole of an id.
     if let Some((end, _)) = shown
         .char_indices()
@@ -105,12 +106,14 @@ fn cell(row: &Value, (_, pointer, format): &Column, now: Timestamp, chars_max: u
     {
         shown.replace_range(end.., "…");
     }
+
     escape(&shown, &[])
 }
 
 /// One line per row and no borders, so that `grep` and `cut` work on it.
 ///
-/// A terminal gets shorter cells, and then fewer columns, until the table fits. The first two and the last stay.
+/// A terminal gets shorter cells, and then fewer columns, until the table fits. The first two and
+/// the last stay.
 pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
     let size = rustix::termios::tcgetwinsize(std::io::stdout())
         .ok()
@@ -120,6 +123,7 @@ pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
             widths.iter().map(|width| width + GAP).sum::<u16>() - GAP <= size.ws_col
         })
     };
+
     let mut table = build(columns, rows, now, CELL_CHARS_MAX);
     for chars_max in NARROWER_CELLS {
         if fits(&table.column_max_content_widths()) {
@@ -127,6 +131,7 @@ pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
         }
         table = build(columns, rows, now, chars_max);
     }
+
     let mut widths = table.column_max_content_widths();
     while !fits(&widths) && widths.len() > 3 {
         let place = widths.len() - 2;
@@ -135,6 +140,7 @@ pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
             column.set_constraint(ColumnConstraint::Hidden);
         }
     }
+
     table.trim_fmt()
 }
 
@@ -150,6 +156,7 @@ fn build(columns: &[Column], rows: &[Value], now: Timestamp, chars_max: usize) -
                 .collect::<Vec<_>>(),
         );
     }
+
     for column in table.column_iter_mut() {
         column.set_padding((0, GAP));
     }

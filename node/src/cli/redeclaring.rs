@@ -1,4 +1,5 @@
-//! Lets a script declare a stored schedule or rule again with options that earlier releases read differently.
+//! Lets a script declare a stored schedule or rule again with options that earlier releases read
+//! differently.
 
 use muster_protocol::base::duration;
 use serde_json::{Map, Value};
@@ -30,7 +31,8 @@ impl Reading {
         }
     }
 
-    /// `None` if the option was not given. Earlier releases read all that follows the first `=` as one value.
+    /// `None` if the option was not given. Earlier releases read all that follows the first `=` as
+    /// one value.
     pub(super) fn tags(
         option: &'static str,
         path: &'static [&'static str],
@@ -75,6 +77,7 @@ impl Reading {
                 Ok(current) => format!("To change the stored value, pass '{current}'"),
                 Err(problem) => problem,
             };
+
             output::note(&format!(
                 "Warning: an earlier release interpreted this value of {option} differently. The stored \
                  value was kept, so {field} is {stored}. {advice}"
@@ -83,6 +86,7 @@ impl Reading {
         } else {
             self.current?
         };
+
         *self
             .path
             .iter()

@@ -1,6 +1,7 @@
 //! `muster watch`: runs a worker, and restarts it when its source files change.
 //!
-//! It polls the files, because change notifications do not cross many container mounts and network file systems.
+//! It polls the files, because change notifications do not cross many container mounts and network
+//! file systems.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -63,6 +64,7 @@ impl Sources {
         if is_folder {
             return !GENERATED_FOLDERS.contains(&&*name) && !path.join("pyvenv.cfg").exists();
         }
+
         let extension = path.extension().unwrap_or_default();
         let added = self
             .extensions
@@ -82,10 +84,12 @@ impl Sources {
         let ignored = resolved(&self.ignored);
         let mut files = Snapshot::new();
         let mut entries = 0;
+
         while let Some(path) = pending.pop() {
             let Some(metadata) = path.metadata().ok().filter(|_| !ignored.contains(&path)) else {
                 continue;
             };
+
             if metadata.is_file() {
                 files.insert(path, (metadata.modified().ok(), metadata.len()));
             } else if !path.is_symlink() {
@@ -96,6 +100,7 @@ impl Sources {
                         .extend(Some(entry.path()).filter(|path| self.is_watched(path, is_folder)));
                 }
             }
+
             if entries > ENTRIES_MAX {
                 return Err(format!(
                     "there are more than {ENTRIES_MAX} files to check for changes. Use --path or --ignore to watch fewer files."
@@ -103,6 +108,7 @@ impl Sources {
                 .into());
             }
         }
+
         Ok(files)
     }
 
@@ -152,6 +158,7 @@ impl Worker {
             .process_group(0)
             .spawn()
             .map_err(|error| format!("cannot start {}: {error}", Path::new(program).display()))?;
+
         let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).ok_or(
             "`muster watch` started the worker, but could not get its process id. Run the command again",
         )?;
@@ -206,6 +213,7 @@ async fn supervise(
                 sources.changed_since(&files).await?
             }
         };
+
         output::note(&format!(
             "muster: {} changed. Restarting the worker.",
             changed.display()
@@ -219,6 +227,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
         path.metadata()
             .map_err(|error| format!("cannot watch {}: {error}", path.display()))?;
     }
+
     // The worker is in its own process group, so it would not notice that the terminal was closed.
     let mut hangup = signal(SignalKind::hangup())?;
     let mut running = None;
@@ -227,6 +236,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
         _ = hangup.recv() => Ok(()),
         result = Box::pin(supervise(&arguments, &mut running)) => result,
     };
+
     tokio::select! {
         () = stop(&mut running) => {}
         () = asked_to_stop() => {}

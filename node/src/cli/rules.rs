@@ -109,6 +109,7 @@ fn limits(rule: &Value) -> String {
             .as_object()
             .map(|exceptions| format!("exceptions: {}", exceptions.len())),
     ];
+
     all.into_iter()
         .flatten()
         .collect::<Vec<String>>()
@@ -138,10 +139,12 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
                 "per": per, "running": running, "use": amounts,
                 "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
             });
+
             // An older node rejects the field even if it is null.
             if let Some(open) = open {
                 rule["open"] = open.into();
             }
+
             if let Some(every) = every {
                 match every.trim().to_lowercase().as_str() {
                     period @ ("day" | "month") => rule["every"] = period.into(),
@@ -151,6 +154,7 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
                     ),
                 }
             }
+
             (target, Method::PUT, String::new(), Some(rule))
         }
         RuleCommand::Show { target, value } => (
@@ -161,6 +165,7 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
         ),
         RuleCommand::Delete(target) => (target, Method::DELETE, String::new(), None),
     };
+
     let path = format!(
         "/api/v1/rules/{}{query}",
         utf8_percent_encode(&target.name, NON_ALPHANUMERIC)
@@ -169,6 +174,7 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
         .owner
         .as_deref()
         .map(|owner| ("x-user-id", owner.trim()));
+
     let client = target.server.client()?;
     let mut stored = Value::Null;
     if readings.iter().any(Reading::has_changed) {
@@ -182,11 +188,13 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
             found => stored = found?,
         }
     }
+
     if let Some(rule) = &mut body {
         readings
             .into_iter()
             .try_for_each(|reading| reading.write(rule, &stored))?;
     }
+
     let (status, answer) = client
         .send_with(method, &path, owner.as_slice(), body.as_ref())
         .await?;

@@ -1,4 +1,5 @@
-//! `muster run`: submits a task, prints its answer as it comes, and asks its questions in the terminal.
+//! `muster run`: submits a task, prints its answer as it comes, and asks its questions in the
+//! terminal.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, IsTerminal};
@@ -65,6 +66,7 @@ pub(super) async fn run(
     for path in files {
         submission = submission.file(&Box::pin(client.upload(Upload::path(path))).await?);
     }
+
     let task = conversation
         .iter()
         .fold(submission, |submission, name| submission.conversation(name))
@@ -76,6 +78,7 @@ pub(super) async fn run(
         files: Vec::new(),
         questions: VecDeque::new(),
     };
+
     let ended = tokio::select! {
         ended = Box::pin(reader.follow()) => Some(ended),
         () = Box::pin(hint_if_unserved(&client, &target)) => None,
@@ -89,6 +92,7 @@ pub(super) async fn run(
         }
         return Ok(());
     }
+
     let cancelled = tokio::time::timeout(CANCEL_WITHIN, reader.task.cancel()).await;
     let outcome = if matches!(cancelled, Ok(Ok(()))) {
         "was cancelled"
@@ -113,6 +117,7 @@ async fn hint_if_unserved(client: &Client, target: &str) {
              cancel the task."
         ));
     }
+
     std::future::pending().await
 }
 
@@ -135,7 +140,9 @@ impl Reader {
                 .await
                 .map(|part| part.map(|part| (part, parts)))
         }));
-        // Not before the first question: reading the terminal would stop a command in the background.
+
+        // Not before the first question: reading the terminal would stop a command in the
+        // background.
         let mut lines = None;
         let mut has_input = true;
         loop {
@@ -192,6 +199,7 @@ impl Reader {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -210,6 +218,7 @@ impl Reader {
         if self.texts.last().is_none_or(|(seq, _)| *seq <= keep_seq) {
             return Ok(());
         }
+
         self.printer
             .note("A new attempt starts over. Ignore the output so far.");
         if !self.printer.start_over() {
@@ -220,6 +229,7 @@ impl Reader {
             )
             .into());
         }
+
         let mut kept = std::mem::take(&mut self.texts)
             .into_iter()
             .filter(|(seq, _)| *seq <= keep_seq);
@@ -243,12 +253,14 @@ impl Reader {
         let Some(question) = self.questions.front() else {
             return;
         };
+
         let prompt = text(question.get("prompt").unwrap_or(&question["id"]));
         let form = match question.get("schema") {
             _ if question["kind"] == "approval" => " [y/n]".to_owned(),
             Some(schema) => format!(" {schema}"),
             None => String::new(),
         };
+
         let default = question
             .get("default")
             .map(|default| format!(" (default: {default})"))
@@ -271,6 +283,7 @@ impl Reader {
             }
             self.questions.pop_front();
         }
+
         self.ask();
         Ok(())
     }

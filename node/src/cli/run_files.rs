@@ -16,6 +16,7 @@ fn safe_name(name: &str) -> String {
         |letter: char| letter.is_control() || "/\\".contains(letter),
         "_",
     );
+
     // The end has the extension.
     let name = name[name.ceil_char_boundary(name.len().saturating_sub(NAME_BYTES_MAX))..]
         .trim_start_matches(['.', ' ']);
@@ -77,6 +78,7 @@ mod tests {
             safe_name(&format!("{}.pdf", "ü".repeat(300))),
             format!("{}.pdf", "ü".repeat(98))
         );
+
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.txt"), "").unwrap();
         assert_eq!(

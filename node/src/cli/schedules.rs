@@ -1,6 +1,7 @@
 //! `muster schedule`: sets, shows, pauses, resumes, runs or deletes one schedule.
 //!
-//! A name belongs to a client, so it takes that client's key, as `muster run` does. An id takes an administrator's token.
+//! A name belongs to a client, so it takes that client's key, as `muster run` does. An id takes an
+//! administrator's token.
 
 use std::path::PathBuf;
 
@@ -163,6 +164,7 @@ impl Named {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
+
         // The usual advice is about --token and ids.
         let advice = match &error {
             RequestError::Refused {
@@ -207,6 +209,7 @@ impl Target {
                 )
                 .await?);
         }
+
         let client = as_client(server.url, server.ca.as_deref()).map_err(|error| {
             format!(
                 "{error} To use a user token or the operator token instead, select the schedule with --id."
@@ -230,6 +233,7 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
     if let Some(provider) = declared.provider {
         task["provider_agent_id"] = json!(provider);
     }
+
     let mut request = json!({
         "cron": declared.cron, "at": declared.at, "after_ms": declared.after,
         "time_zone": declared.time_zone, "if_busy": declared.if_busy,
@@ -238,6 +242,7 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
     if let Some(latest) = declared.latest {
         request["latest_ms"] = latest.into();
     }
+
     let named = Named {
         client,
         name: declared.name,
@@ -255,6 +260,7 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
             .map(|text| Reading::duration("--spread", &["spread_ms"], &text)),
         Reading::tags("--tag", &["task", "tags"], &declared.tags),
     ];
+
     let mut stored = Value::Null;
     if readings.iter().flatten().any(Reading::has_changed) {
         match named.client.send(Method::GET, &named.path(""), None).await {
@@ -265,6 +271,7 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
             found => stored = found?,
         }
     }
+
     readings
         .into_iter()
         .flatten()

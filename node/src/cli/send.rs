@@ -50,6 +50,7 @@ pub(super) async fn run(
             .map_err(|error| format!("--payload is not JSON: {error}"))?,
         None => json!({ "text": input::text_or_stdin(&text.join(" "))? }),
     };
+
     // An id is not looked up, because a reply may go to an agent that the sender cannot see.
     let recipient = match agent.trim().parse::<AgentId>() {
         Ok(id) => json!(id),
@@ -58,12 +59,14 @@ pub(super) async fn run(
             client.envelope(&path).await.map_err(with_advice)?["data"]["id"].clone()
         }
     };
+
     let message =
         json!({ "to_agent_id": recipient, "type": kind, "payload": payload, "dedup_key": key });
     let receipt = client
         .send(Method::POST, "/api/v1/messages", Some(&message))
         .await
         .map_err(with_advice)?;
+
     if json {
         print(&output::json_array(vec![receipt]));
     } else {
@@ -74,5 +77,6 @@ pub(super) async fn run(
         };
         print(&format!("{done} message {}", output::text(&receipt["id"])));
     }
+
     Ok(())
 }

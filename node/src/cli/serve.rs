@@ -21,13 +21,16 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
         // A new store would log a line for every schema version.
         log.level.push_str(",muster_store::migrations=warn");
     }
+
     logging::start(&log)?;
     for warning in config::warnings(&config)? {
         tracing::warn!("{warning}");
     }
+
     if config.is_open_to_strangers() {
         tracing::warn!("{}", OPEN_REGISTRATION.join(" "));
     }
+
     let connections_max = config.limits.connections_max;
     let low_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
     let (node, stop) = Box::pin(start(config, config::operator_token())).await?;
@@ -35,6 +38,7 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
         .new_operator_token
         .as_ref()
         .map(|token| operator_token::hand_over(token, &data_dir));
+
     let token = operator_token::location(&data_dir);
     if !banner_only {
         if let Some(open_files_max) = low_limit {
@@ -47,6 +51,7 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
         }
         tracing::info!(address = %node.address, console = %node.console_url(), sign_in = %token, "serving");
     }
+
     print(&if has_banner {
         banner(&node, low_limit, &new_token.unwrap_or(token))
     } else {
@@ -60,7 +65,8 @@ pub(super) async fn start(
     config: Config,
     token: Option<String>,
 ) -> Result<(Node, impl Future<Output = ()>), RunError> {
-    // Listens from before the node is ready, so that no signal to a ready node ends it without a drain.
+    // Listens from before the node is ready, so that no signal to a ready node ends it without a
+    // drain.
     let mut stop = Box::pin(asked_to_stop());
     let node = tokio::select! {
         biased;

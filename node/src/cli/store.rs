@@ -82,6 +82,7 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
     if url == "store.data_dir" {
         return Ok(Location::Folder(&store.data_dir));
     }
+
     if url.starts_with("postgres://") || url.starts_with("postgresql://") {
         let settings = Settings {
             url,
@@ -91,6 +92,7 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
         };
         return Ok(Location::Postgres(settings));
     }
+
     let is_meant_as_database = url.contains(":/")
         || url.contains(':') && url.contains('@')
         || url.contains("dbname=")
@@ -100,6 +102,7 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
             format!("{flag} must be a folder, or a URL that begins with postgres://").into(),
         );
     }
+
     check_name(Path::new(text)).map_err(|error| problem(error).replace("store.data_dir", flag))?;
     Ok(Location::Folder(Path::new(text)))
 }
@@ -149,6 +152,7 @@ async fn finalize(config: &Config) -> Result<(), RunError> {
     if config.drills.next_release {
         muster_store::act_as_next_release();
     }
+
     let finalized = match config.store.postgres() {
         Some(settings) => {
             Box::pin(muster_store::postgres::upgrade::finalize(
@@ -159,6 +163,7 @@ async fn finalize(config: &Config) -> Result<(), RunError> {
         }
         None => muster_store::sqlite::finalize(&config.store.data_dir),
     };
+
     finalized.map_err(problem)?;
     print(
         "The upgrade is finalized. You do not need to restart the nodes. To return to an older release, \
@@ -186,6 +191,7 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
             "--from and --to refer to the same store. Set --to to a different, empty store.".into(),
         );
     }
+
     let from = location("--from", from, config)?;
     let to = location("--to", to, config)?;
     let clock = system_clock::environment();
@@ -196,6 +202,7 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
             output::note(&format!("{table}: {rows} of {total} rows"));
         }
     };
+
     let Copied {
         rows,
         ledger,
@@ -211,26 +218,31 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
     } else {
         "does NOT balance (the source has the same problem)"
     };
+
     let setting = match to {
         Location::Folder(folder) => {
             format!("--data-dir {}, and without store.url", folder.display())
         }
         Location::Postgres(_) => "store.url set to that database".into(),
     };
+
     print(&format!(
         "Copied {rows} rows. Every table has the same number of rows as in the source. The ledger has {} \
          entries, and {verdict}.\nStart the node with {setting}. All keys and tokens stay valid, \
          including the operator token.",
         ledger.entries
     ));
+
     if let Some(damage) = describe(&damage) {
         print(&format!("Both stores have {damage}. {DAMAGE_ADVICE}"));
     }
+
     if !is_source_marked {
         print(
             "The source could not be marked as copied. If you start a node on the source by mistake, you \
              will not get a warning.",
         );
     }
+
     Ok(())
 }

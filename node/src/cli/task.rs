@@ -130,6 +130,7 @@ pub(super) async fn run(command: TaskCommand) -> Result<(), RunError> {
             json!({ "provider_agent_id": agent }),
         ),
     };
+
     let path = format!("/api/v1/admin/tasks/{}/{action}", target.id);
     let task = target
         .server
@@ -141,6 +142,7 @@ pub(super) async fn run(command: TaskCommand) -> Result<(), RunError> {
     } else {
         done
     };
+
     if target.json {
         print(&output::json_array(vec![task]));
     } else {

@@ -29,6 +29,7 @@ fn triggered_by(trigger: &Value) -> String {
     if trigger.is_null() {
         return text(trigger);
     }
+
     let id = trigger["message_id"]
         .as_str()
         .map(|id| format!(" {id}"))
@@ -46,6 +47,7 @@ fn payment(task: &Value) -> String {
     if payment.is_null() {
         return text(payment);
     }
+
     let price = payment["up_to"]
         .as_str()
         .map_or_else(|| text(&payment["price"]), |most| format!("up to {most}"));
@@ -54,6 +56,7 @@ fn payment(task: &Value) -> String {
     } else {
         agent_name(&task["provider"])
     };
+
     let agreement = payment["agreement_id"]
         .as_str()
         .map(|id| format!(" under agreement {id}"))
@@ -67,6 +70,7 @@ fn payment(task: &Value) -> String {
     .filter(|(field, _)| payment[*field] != "0")
     .map(|(field, state)| format!("{} {state}", text(&payment[field])))
     .collect();
+
     let state = if payment["escrow"] == "none" {
         "settled outside Muster".to_owned()
     } else {
@@ -115,6 +119,7 @@ fn cleanup_line(cleanup: &Value) -> String {
         .as_str()
         .map(|id| format!("  {id}"))
         .unwrap_or_default();
+
     let status = text(cleanup.get("task_status").unwrap_or(&cleanup["status"]));
     format!(
         "{status:<12}{}{condition}{task}",
@@ -134,6 +139,7 @@ fn step_line(step: &Value) -> String {
         (step["left_behind"] == true).then(|| "left behind by a replay".into()),
         step["error_reason"].as_str().map(Into::into),
     ];
+
     let [number, status, kind, name] =
         ["number", "status", "kind", "name"].map(|field| text(&step[field]));
     let notes: String = notes
@@ -141,6 +147,7 @@ fn step_line(step: &Value) -> String {
         .flatten()
         .map(|note: String| format!("; {note}"))
         .collect();
+
     format!(
         "{number:>6}  {status:<10}{:>11}  {kind} {name}{notes}",
         took(&step["duration_ms"])
@@ -154,6 +161,7 @@ fn event_line(event: &Value) -> String {
     } else {
         "not taken"
     };
+
     let source = if event["callback"] == true {
         " (callback)"
     } else {
@@ -179,6 +187,7 @@ fn lists(task: &Value) -> Vec<String> {
         &task["steps"],
         step_line,
     );
+
     let priced = &task["priced_children"];
     let count = &task["priced_child_count"];
     let shown = items(priced).len();
@@ -187,6 +196,7 @@ fn lists(task: &Value) -> Vec<String> {
     } else {
         format!("the newest {shown} of ")
     };
+
     add(
         format!("Payments for children ({part}{count}):"),
         priced,
@@ -239,6 +249,7 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
         ("Error", text(&task["error_reason"])),
         ("Failed step", text(&task["failed_step"])),
     ];
+
     let questions = items(&task["questions"])
         .iter()
         .map(|open| ("Question", prompt(open)));
@@ -252,10 +263,12 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
     lines.push(String::new());
     lines.extend(items(&task["periods"]).iter().map(period_line));
     lines.extend(lists(task));
+
     // A line break in a user's text would look like another fact.
     for line in &mut lines {
         *line = line.replace('\n', " ");
     }
+
     if task["child_count"] != 0 {
         lines.push(format!(
             "\nChildren ({}):\n{}",
@@ -263,9 +276,11 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
             output::table(TASKS, items(&task["children"]), now)
         ));
     }
+
     if task["parts"].is_null() {
         lines.push("\nThe answer is not shown here. Read it with `muster task watch`.".into());
     }
+
     let answer = items(&task["parts"])
         .iter()
         .filter_map(|part| match part["type"].as_str()? {

@@ -1,4 +1,5 @@
-//! `muster top`: the fleet's totals, queues and stuck tasks, redrawn in a terminal and printed once elsewhere.
+//! `muster top`: the fleet's totals, queues and stuck tasks, redrawn in a terminal and printed once
+//! elsewhere.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -51,11 +52,13 @@ pub(super) async fn run(arguments: TopArguments) -> Result<(), RunError> {
         print(&output::json_array(vec![totals.into()]));
         return Ok(());
     }
+
     let first = screen(&client).await?;
     if arguments.once || !std::io::stdout().is_terminal() {
         print(&first);
         return Ok(());
     }
+
     tokio::select! {
         ended = Box::pin(redraw(&client, first, arguments.interval)) => ended,
         () = asked_to_stop() => Ok(()),
@@ -117,6 +120,7 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
         ),
         format!("Webhooks     {} due", count("webhooks_due")),
     ];
+
     queues.rows.truncate(ROWS);
     if !queues.rows.is_empty() {
         lines.push(format!(
@@ -124,6 +128,7 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
             output::table(QUEUES, &queues.rows, queues.now)
         ));
     }
+
     for (figure, filter) in [
         ("tasks_stuck", "&status=stuck"),
         ("tasks_parked", "&status=parked"),
@@ -136,5 +141,6 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
             ));
         }
     }
+
     Ok(lines.join("\n"))
 }

@@ -64,6 +64,7 @@ pub(super) async fn run(
         .iter()
         .map(|(name, value)| parameter(name, value.as_deref()))
         .collect();
+
     let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));
     let sums: Vec<Value> =
         serde_json::from_value(server.client()?.send(Method::GET, &path, None).await?)?;
@@ -71,6 +72,7 @@ pub(super) async fn run(
         print(&output::json_array(sums));
         return Ok(());
     }
+
     // A row for each meter, since a cell has little room.
     let rows = sums.iter().flat_map(|sum| {
         let amounts = sum["amounts"].as_object().into_iter().flatten();

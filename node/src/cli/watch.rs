@@ -1,5 +1,5 @@
-//! `muster task watch`: follows a task's event stream across reconnects. Output goes to standard output and notices
-//! to standard error, so a redirect captures exactly what the provider wrote.
+//! `muster task watch`: follows a task's event stream across reconnects. Output goes to standard
+//! output and notices to standard error, so a redirect captures exactly what the provider wrote.
 
 use std::fs::File;
 use std::io::{IsTerminal, Seek, SeekFrom};
@@ -30,7 +30,8 @@ pub(super) struct Printer {
     mid_line: bool,
     /// The newest seq when the stream was joined.
     joined_seq: u64,
-    /// Redirected output up to `joined_seq` is held back, since a later attempt may already have replaced it.
+    /// Redirected output up to `joined_seq` is held back, since a later attempt may already have
+    /// replaced it.
     held: String,
     /// Standard output if it is a file, and its length before this command.
     file: Option<(File, u64)>,
@@ -70,6 +71,7 @@ pub(super) async fn run(
     if json && (printer.has_written || ended.is_none()) {
         output::write(if printer.has_written { "\n]\n" } else { "[]\n" });
     }
+
     ended.unwrap_or_else(|| {
         Err(format!(
             "stopped watching the task. To resume the output where it stopped, run the command again with \
@@ -100,6 +102,7 @@ async fn follow(
                     if !printer.show(&event) || event.name == STREAM_DONE {
                         return Ok(());
                     }
+
                     if event.name == STREAM_ERROR {
                         let error = &event.data["error"];
                         let why = output::text(
@@ -110,6 +113,7 @@ async fn follow(
                         );
                         return Err(format!("the task did not complete: {why}").into());
                     }
+
                     if event.name == STREAM_RESTART && event.data["restored"] == true {
                         *position = "0".to_owned();
                         // The output of an earlier command cannot be taken back.
@@ -121,7 +125,9 @@ async fn follow(
                             );
                         }
                     }
-                    // A pipe, or the output of an earlier command, would get both attempts with nothing between them.
+
+                    // A pipe, or the output of an earlier command, would get both attempts with
+                    // nothing between them.
                     let joins_attempts = is_resumed && !printer.shows_restarts();
                     if event.name == STREAM_RESTART && (!printer.start_over() || joins_attempts) {
                         return Err(
@@ -130,6 +136,7 @@ async fn follow(
                                 .into(),
                         );
                     }
+
                     if let Some(id) = event.id {
                         *position = id;
                     }
@@ -139,12 +146,15 @@ async fn follow(
             Err(error) if failures > 0 && error.is_transient() => {}
             Err(error) => return Err(error.into()),
         }
+
         if failures == 0 {
             printer.note("Connection lost; reconnecting.");
         }
+
         failures += 1;
         tokio::time::sleep(PAUSE_MAX.min(PAUSE_STEP * failures)).await;
     }
+
     Err(format!(
         "the node is still unavailable. Wait until `muster ready` succeeds, then run this command again \
          with --after {position}"
@@ -185,9 +195,11 @@ impl Printer {
             let item = json!({ "event": name, "data": data });
             return output::write(&output::printable(&format!("{separator}\n{item}")));
         }
+
         if name == "stream.joined" {
             self.joined_seq = data["seq"].as_u64().unwrap_or_default();
         }
+
         match name.as_str() {
             STREAM_CHUNK => {
                 self.add(&output::text(data.get("content").unwrap_or(data)));
@@ -210,6 +222,7 @@ impl Printer {
             STREAM_DONE => self.note(&format!("Completed: {}", data["result"])),
             _ => {}
         }
+
         true
     }
 

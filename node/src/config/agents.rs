@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentsConfig {
-    /// Who can connect a host to this node from another machine. A host is a process that runs the code of hosted
-    /// agents. Each host authenticates with an agent key. With `owned`, the key must be for an agent that belongs to a
-    /// user. With `everybody`, any agent key works. Take care with `everybody` if `accounts.open_registration` is
-    /// `true`: anyone could then claim class names and serve HTTP responses from this node's address.
+    /// Who can connect a host to this node from another machine. A host is a process that runs the
+    /// code of hosted agents. Each host authenticates with an agent key. With `owned`, the key must
+    /// be for an agent that belongs to a user. With `everybody`, any agent key works. Take care
+    /// with `everybody` if `accounts.open_registration` is `true`: anyone could then claim class
+    /// names and serve HTTP responses from this node's address.
     pub hosts: WhoHosts,
 }
 

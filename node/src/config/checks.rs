@@ -16,7 +16,8 @@ const FEE_BPS_MAX: u16 = 10_000;
 /// Shortest time limit that makes sense: below it a client on a slow line never gets in.
 const TIMEOUT_MS_MIN: u64 = 100;
 
-/// Connections to PostgreSQL without which a node cannot work: one for each appender, and one for everything else.
+/// Connections to PostgreSQL without which a node cannot work: one for each appender, and one for
+/// everything else.
 const STORE_CONNECTIONS_MIN: usize = muster_store::postgres::appends::APPENDERS + 1;
 
 /// Whether a path can be appended to a URL.
@@ -43,6 +44,7 @@ impl Config {
                 "requires `drills.enabled = true`".into(),
             ));
         }
+
         log_filter::filter(&self.log.level).map_err(|problem| named("log.level", problem))?;
         Networks::parse(&self.http.trusted_proxies)
             .map_err(|error| named("http.trusted_proxies", error))?;
@@ -62,6 +64,7 @@ impl Config {
                 "must be a URL such as https://muster.example, without a query string".into(),
             ));
         }
+
         if self
             .files
             .endpoint
@@ -73,6 +76,7 @@ impl Config {
                 "must be a URL such as https://s3.example, without a query string".into(),
             ));
         }
+
         let is_name = |name: &str| {
             !name.is_empty()
                 && name
@@ -90,12 +94,14 @@ impl Config {
                 "must be set to the name of a bucket, such as `muster-files`, without a URL or a path".into(),
             ));
         }
+
         if self.http.tls_certificate.is_some() != self.http.tls_key.is_some() {
             return Err(named(
                 "http.tls_certificate",
                 "must be set together with `http.tls_key`. Set both, or remove both.".into(),
             ));
         }
+
         let rates = [
             ("limits.connects_per_ip", self.limits.connects_per_ip),
             (
@@ -138,6 +144,7 @@ impl Config {
                 self.limits.owned_chunks_per_agent,
             ),
         ];
+
         for (name, rate) in rates {
             if rate.tokens == 0 || rate.period_ms == 0 || rate.burst == 0 {
                 return Err(named(
@@ -148,6 +155,7 @@ impl Config {
                 ));
             }
         }
+
         self.check_times()?;
         self.check_least()?;
         self.check_most()
@@ -307,6 +315,7 @@ impl Config {
                 self.limits.cluster_message_bytes_max + self.limits.cluster_window_bytes_max,
             ),
         ];
+
         for (name, value, least) in at_least {
             if value < least {
                 return Err(ConfigError(format!(
@@ -314,6 +323,7 @@ impl Config {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -329,6 +339,7 @@ impl Config {
             ("http.tls_key", self.http.tls_key.as_ref()),
             ("store.tls_ca", tls_ca),
         ];
+
         match files
             .iter()
             .find(|(_, file)| file.is_some_and(|file| file.as_os_str().is_empty()))
@@ -346,12 +357,14 @@ impl Config {
             timeout_ms,
             ..
         } = self.negotiation;
+
         // All offers of a negotiation are read and written together.
         if !(2..=100).contains(&rounds_max) {
             return Err(ConfigError(format!(
                 "negotiation.rounds_max: must be from 2 to 100, not {rounds_max}"
             )));
         }
+
         if timeout_ms < 1_000 {
             return Err(ConfigError(format!(
                 "negotiation.timeout_ms: must be at least 1000, not {timeout_ms}"
@@ -407,6 +420,7 @@ impl Config {
             ("webhooks.timeout_ms", self.webhooks.timeout_ms),
             ("alerts.every_ms", self.alerts.every_ms),
         ];
+
         for (name, value) in times {
             if value < TIMEOUT_MS_MIN {
                 return Err(ConfigError(format!(
@@ -414,6 +428,7 @@ impl Config {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -442,6 +457,7 @@ impl Config {
                 self.limits.cluster_handshakes_max,
             ),
         ];
+
         for (name, value) in places {
             if value > PLACES_MAX {
                 return Err(ConfigError(format!(
@@ -449,18 +465,21 @@ impl Config {
                 )));
             }
         }
+
         if self.ledger.platform_fee_bps > FEE_BPS_MAX {
             let fee = self.ledger.platform_fee_bps;
             return Err(ConfigError(format!(
                 "ledger.platform_fee_bps: must be at most {FEE_BPS_MAX}, not {fee}"
             )));
         }
+
         let currency = &self.ledger.currency;
         if currency.is_empty() || currency.len() > 16 || currency.chars().any(char::is_control) {
             return Err(ConfigError(
                 "ledger.currency: must be 1 to 16 bytes long, without control characters".into(),
             ));
         }
+
         if self.accounts.session_ttl_ms < 1 {
             return Err(ConfigError(
                 "accounts.session_ttl_ms: must be at least 1".into(),
@@ -477,6 +496,7 @@ impl Config {
         if self.http.origins.is_empty() {
             return Ok(OriginPolicy::Any);
         }
+
         let patterns = self
             .http
             .origins

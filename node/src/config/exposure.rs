@@ -11,7 +11,8 @@ pub const OPEN_REGISTRATION: [&str; 2] = [
 ];
 
 impl Config {
-    /// Whether registration is open, and other machines can reach the node directly or through a proxy.
+    /// Whether registration is open, and other machines can reach the node directly or through a
+    /// proxy.
     #[must_use]
     pub fn is_open_to_strangers(&self) -> bool {
         let is_on_loopback = self

@@ -12,7 +12,8 @@ pub fn read(path: &Path) -> Result<String, ConfigError> {
     decode(&bytes).map_err(|problem| ConfigError(format!("{name}: {problem}")))
 }
 
-/// Decodes UTF-8, or UTF-16 as Windows' editors save it. Drops the byte-order mark, and accepts any line ending.
+/// Decodes UTF-8, or UTF-16 as Windows' editors save it. Drops the byte-order mark, and accepts any
+/// line ending.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
@@ -55,6 +56,7 @@ mod tests {
         let utf16 = |mark: &[u8], bytes: fn(u16) -> [u8; 2]| {
             [mark.to_vec(), text.encode_utf16().flat_map(bytes).collect()].concat()
         };
+
         for (what, bytes) in [
             ("plain", text.as_bytes().to_vec()),
             ("a mark", [b"\xef\xbb\xbf", text.as_bytes()].concat()),
@@ -69,6 +71,7 @@ mod tests {
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{what}");
         }
+
         assert_eq!(decode(b"").as_deref(), Ok(""));
         let problem = decode(b"[ledger]\ncurrency = \"\x80\"\n").unwrap_err();
         assert_eq!(

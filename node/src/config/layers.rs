@@ -46,7 +46,8 @@ const OF_CLIENTS: [&str; 14] = [
 ];
 /// An unknown variable this close to a setting is taken for a typo.
 const TYPOS_MAX: usize = 2;
-/// An empty variable for these is an error. Treating a lost secret as unset would open another store or turn off TLS.
+/// An empty variable for these is an error. Treating a lost secret as unset would open another
+/// store or turn off TLS.
 const NEVER_DROPPED: [&str; 6] = [
     "MUSTER_STORE_URL",
     "MUSTER_STORE_SCHEMA",
@@ -77,7 +78,8 @@ pub(super) fn read(sources: &Sources) -> Result<Config, ConfigError> {
     merge(file, &sources.environment, &sources.flags)
 }
 
-/// Merges the layers of a configuration whose file has already been read. `file` is its name and its text.
+/// Merges the layers of a configuration whose file has already been read. `file` is its name and
+/// its text.
 pub fn combine(
     file: Option<(&str, &str)>,
     environment: &[(String, String)],
@@ -105,12 +107,14 @@ fn merge(
         }
         None => Table::new(),
     };
+
     let known = known_settings()?;
     for Setting { path, sample } in known.values() {
         if let Some(given) = given(&mut table, path) {
             *given = value::from_file(path, sample, given.clone());
         }
     }
+
     for (variable, text) in environment {
         let Some(Setting { path, sample }) = known.get(variable) else {
             if may_be_a_setting(variable, text) {
@@ -118,11 +122,13 @@ fn merge(
             }
             continue;
         };
-        // Any other empty variable is none: Compose and service managers leave them where nothing was given.
+        // Any other empty variable is none: Compose and service managers leave them where nothing
+        // was given.
         if !value::bare(text).is_empty() || NEVER_DROPPED.contains(&variable.as_str()) {
             set(&mut table, path, value::from_text(path, sample, text));
         }
     }
+
     for (name, text) in flags {
         let is_named = |known: &&Setting| known.path.join(".") == value::trimmed(name);
         let unknown = || {
@@ -133,6 +139,7 @@ fn merge(
         let Setting { path, sample } = known.values().find(is_named).ok_or_else(unknown)?;
         set(&mut table, path, value::from_text(path, sample, text));
     }
+
     check_periods(&mut table)?;
     let mut config: Config = Value::Table(table).try_into().map_err(|error| {
         let problem = format!("{error}").trim_end().replace('\n', " ");
@@ -141,11 +148,13 @@ fn merge(
         ))
     })?;
     config.limits.follow_changes();
+
     // The one name that is an address everywhere.
     let places = [
         Some(&mut config.http.listen),
         config.http.metrics_listen.as_mut(),
     ];
+
     for place in places.into_iter().flatten() {
         if let Some(port) = place.strip_prefix("localhost:") {
             *place = format!("127.0.0.1:{port}");
@@ -166,6 +175,7 @@ fn check_periods(table: &mut Table) -> Result<(), ConfigError> {
             )));
         }
     }
+
     Ok(())
 }
 
@@ -208,14 +218,16 @@ pub fn unknown_variables(environment: &[(String, String)]) -> Result<Vec<String>
             .unwrap_or_default();
         format!("{variable} is not a setting and is ignored{hint}")
     };
+
     let unknown = environment.iter().filter(|(variable, text)| {
         may_be_a_setting(variable, text) && !known.contains_key(variable)
     });
     Ok(unknown.map(warning).collect())
 }
 
-/// Whether Kubernetes made a variable, for a service whose name begins like this program's: `MUSTER_SERVICE_HOST`,
-/// `MUSTER_PORT=tcp://…`, `MUSTER_PORT_4000_TCP_ADDR`. Pods get them by default.
+/// Whether Kubernetes made a variable, for a service whose name begins like this program's:
+/// `MUSTER_SERVICE_HOST`, `MUSTER_PORT=tcp://…`, `MUSTER_PORT_4000_TCP_ADDR`. Pods get them by
+/// default.
 fn is_of_a_service(variable: &str, text: &str) -> bool {
     let protocols = ["tcp", "udp", "sctp"];
     let of_port = |rest: &str| {
@@ -226,6 +238,7 @@ fn is_of_a_service(variable: &str, text: &str) -> bool {
                 protocols.iter().any(|it| it.eq_ignore_ascii_case(protocol))
             })
     };
+
     variable.ends_with("_SERVICE_HOST")
         || variable.ends_with("_SERVICE_PORT")
         || variable.contains("_SERVICE_PORT_")
@@ -273,12 +286,14 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
     all.store.tls_ca = Some(std::path::PathBuf::new());
     all.store.schema = Some(String::new());
     all.cluster = all.cluster.with_every_setting();
+
     let table = Table::try_from(all).map_err(|error| ConfigError(error.to_string()))?;
     let mut known = BTreeMap::new();
     for (section, settings) in table {
         let Value::Table(settings) = settings else {
             continue;
         };
+
         for (setting, sample) in settings {
             let variable = format!("{PREFIX}{section}_{setting}").to_uppercase();
             known.insert(
@@ -290,6 +305,7 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
             );
         }
     }
+
     Ok(known)
 }
 
@@ -320,6 +336,7 @@ fn set(table: &mut Table, path: &[String], value: Value) {
         table.insert(first.clone(), value);
         return;
     }
+
     let inner = table
         .entry(first.clone())
         .or_insert_with(|| Value::Table(Table::new()));
@@ -358,6 +375,7 @@ mod tests {
                 "{name}"
             );
         }
+
         for (name, value) in [
             ("MUSTER_PORT", "4000"),
             ("MUSTER_PORT_NUMBER", "4000"),
@@ -381,6 +399,7 @@ mod tests {
             "[http]\nlisten = \"127.0.0.1:1\"\n[stream]\nack = \"memory\"\n[limits]\nmessage_bytes_max = 2048"
         )
         .unwrap();
+
         let sources = Sources {
             file: Some(file.path().to_owned()),
             environment: vec![
@@ -399,6 +418,7 @@ mod tests {
                 pair("http.tls_certificate", "/c"),
             ],
         };
+
         let config = load(&sources).unwrap();
         assert_eq!(config.http.listen, "127.0.0.1:3");
         assert_eq!(config.http.origins, ["https://a.example"]);
@@ -432,6 +452,7 @@ mod tests {
             combine(file, &environment, &[]).unwrap().http.listen,
             "127.0.0.1:1"
         );
+
         // An empty flag is a mistake: `--listen "$UNSET"` is not to listen wherever the default is.
         assert_eq!(
             combine(file, &environment, &[pair("http.listen", "")])
@@ -475,11 +496,14 @@ mod tests {
                 "{given:?}: {error}"
             );
         }
+
         let file = Some(("muster.toml", "[store]\nurl = \"\""));
         assert!(combine(file, &[], &[]).unwrap_err().0.contains("is empty"));
+
         // The folder that the node was started in.
         let here = combine(None, &[pair("MUSTER_STORE_DATA_DIR", "")], &[]).unwrap();
         assert_eq!(here.store.data_dir.to_str(), Some(""));
+
         // A flag overrides the empty variable, so that is no error.
         let flag = [pair("store.url", "postgres://db/muster")];
         assert!(
@@ -524,6 +548,7 @@ mod tests {
                 ..Sources::default()
             },
         ];
+
         for sources in sources {
             let config = load(&sources).unwrap();
             assert_eq!(config.store.url.as_ref().unwrap().reveal(), url);
@@ -534,6 +559,7 @@ mod tests {
             );
             assert!(!format!("{config:?}").contains("geheim"));
         }
+
         let mut broken = tempfile::NamedTempFile::new().unwrap();
         writeln!(broken, "[store]\nurl = {url}").unwrap();
         for sources in [
@@ -658,6 +684,7 @@ mod tests {
                 "/nowhere.toml",
             ),
         ];
+
         for (sources, part) in cases {
             let error = load(&sources).unwrap_err();
             assert!(error.0.contains(part), "{error} lacks {part}");

@@ -1,5 +1,5 @@
-//! Parses `log.level`, accepting common aliases. Typos are caught here because the filter library treats an unknown
-//! word as a module name, and then logs nothing else.
+//! Parses `log.level`, accepting common aliases. Typos are caught here because the filter library
+//! treats an unknown word as a module name, and then logs nothing else.
 
 use muster_protocol::base::spelling::is_nearly;
 
@@ -68,6 +68,7 @@ pub fn filter(text: &str) -> Result<Filter, String> {
         }
         directives.push(directive);
     }
+
     if let [word, ..] = unknown.as_slice()
         && unknown.len() == directives.len()
     {
@@ -76,6 +77,7 @@ pub fn filter(text: &str) -> Result<Filter, String> {
         );
         return Err(format!("{}. {instead}", no_level(word)));
     }
+
     let directives: Vec<String> = directives.into_iter().map(Directive::into_text).collect();
     Ok(Filter {
         directives: directives.join(","),
@@ -125,6 +127,7 @@ fn directive(text: &str) -> Result<Directive, String> {
         if let Some(level) = level(text) {
             return Ok(Directive::Known(level.to_owned()));
         }
+
         let is_module = text.contains("::")
             || target_ends > 0
             || MODULES.iter().any(|module| text.starts_with(module));
@@ -134,6 +137,7 @@ fn directive(text: &str) -> Result<Directive, String> {
             _ => Ok(Directive::Unknown(text.to_owned())),
         };
     };
+
     let target = &text[..equals];
     let word = text[equals + 1..].trim();
     let level = level(word).ok_or_else(|| no_level(word))?;
@@ -204,6 +208,7 @@ mod tests {
         ] {
             assert_eq!(filter(text).unwrap().unknown, unknown, "{text}");
         }
+
         assert_eq!(
             filter("rusqlite, WARN").unwrap().directives,
             "rusqlite,warn"

@@ -1,5 +1,5 @@
-//! Node configuration. Flags override `MUSTER_*` variables, which override the file. Unknown names in the
-//! file or a flag are errors. `muster config` prints the result.
+//! Node configuration. Flags override `MUSTER_*` variables, which override the file. Unknown names
+//! in the file or a flag are errors. `muster config` prints the result.
 
 mod agents;
 mod checks;
@@ -65,7 +65,8 @@ pub struct Config {
     pub tasks: TaskSettings,
     /// This setting controls how long conversations are stored.
     pub conversations: ConversationSettings,
-    /// By default, files are saved in the store. These settings save files in an S3-compatible bucket instead.
+    /// By default, files are saved in the store. These settings save files in an S3-compatible
+    /// bucket instead.
     pub files: FilesConfig,
     /// These settings control how workers claim queued tasks.
     pub queue: QueueSettings,
@@ -83,8 +84,9 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// These settings let you rehearse crashes and upgrades in a test environment.
     pub drills: DrillsConfig,
-    /// These settings protect the node from overload. [How limits apply to users](#how-limits-apply-to-users) explains
-    /// how users share a node, and what the prefix `owned_` means.
+    /// These settings protect the node from overload. [How limits apply to
+    /// users](#how-limits-apply-to-users) explains how users share a node, and what the prefix
+    /// `owned_` means.
     pub limits: Limits,
 }
 
@@ -94,22 +96,25 @@ pub struct Config {
 pub struct StoreConfig {
     /// The folder of the embedded SQLite store.
     pub data_dir: PathBuf,
-    /// Whether to allow other operating system users to read the store's files, which contain secrets. By default, the
-    /// node makes these files private, and exits if that fails. Enable this setting only on a private file system that
-    /// does not support permissions.
+    /// Whether to allow other operating system users to read the store's files, which contain
+    /// secrets. By default, the node makes these files private, and exits if that fails. Enable
+    /// this setting only on a private file system that does not support permissions.
     pub allow_readable_files: bool,
     /// The URL of a PostgreSQL database to use instead of the embedded store. The format is
-    /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`, with the same parameters as for `psql`. All nodes of a
-    /// cluster share one database. If the URL contains a password, set it in the environment or a file instead of a flag.
+    /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`, with the same parameters as for `psql`.
+    /// All nodes of a cluster share one database. If the URL contains a password, set it in the
+    /// environment or a file instead of a flag.
     pub url: Option<StoreUrl>,
-    /// A PEM file with the CA certificates for the database server. Setting this turns on TLS and certificate
-    /// verification, unless `store.url` contains `sslmode=disable`.
+    /// A PEM file with the CA certificates for the database server. Setting this turns on TLS and
+    /// certificate verification, unless `store.url` contains `sslmode=disable`.
     pub tls_ca: Option<PathBuf>,
-    /// The PostgreSQL schema for Muster's tables. The node creates the schema if it is missing. By default, the node uses
-    /// the first schema in the role's `search_path`, which is usually `public`.
+    /// The PostgreSQL schema for Muster's tables. The node creates the schema if it is missing. By
+    /// default, the node uses the first schema in the role's `search_path`, which is usually
+    /// `public`.
     pub schema: Option<String>,
-    /// The PostgreSQL roles that keep their privileges on Muster's tables, such as a backup role. The tables contain
-    /// secrets, so the node revokes the privileges of all other roles when it starts.
+    /// The PostgreSQL roles that keep their privileges on Muster's tables, such as a backup role.
+    /// The tables contain secrets, so the node revokes the privileges of all other roles when it
+    /// starts.
     pub trusted_roles: Vec<String>,
 }
 
@@ -151,24 +156,28 @@ impl StoreConfig {
 pub struct HttpConfig {
     /// The address and port to listen on. Use port 0 to pick a free port.
     pub listen: String,
-    /// A PEM file with the TLS certificate chain. The node serves HTTPS if both this setting and `tls_key` are set.
+    /// A PEM file with the TLS certificate chain. The node serves HTTPS if both this setting and
+    /// `tls_key` are set.
     pub tls_certificate: Option<PathBuf>,
     /// A PEM file with the private key of the TLS certificate.
     pub tls_key: Option<PathBuf>,
-    /// Whether to allow HTTP without TLS on a non-loopback address. Enable this only behind a proxy that terminates TLS.
+    /// Whether to allow HTTP without TLS on a non-loopback address. Enable this only behind a proxy
+    /// that terminates TLS.
     pub allow_plaintext: bool,
     /// The browser origins that can connect. An empty list allows all origins.
     pub origins: Vec<String>,
-    /// The networks of your proxies and load balancers, in CIDR notation. The node trusts the `X-Forwarded-For` header
-    /// from these networks.
+    /// The networks of your proxies and load balancers, in CIDR notation. The node trusts the
+    /// `X-Forwarded-For` header from these networks.
     pub trusted_proxies: Vec<String>,
-    /// The public URL of Muster, such as `https://muster.example`. Callback URLs and signed file URLs start with this
-    /// URL. If this is not set, those URLs start with the address that the caller connected to.
+    /// The public URL of Muster, such as `https://muster.example`. Callback URLs and signed file
+    /// URLs start with this URL. If this is not set, those URLs start with the address that the
+    /// caller connected to.
     pub public_url: Option<String>,
-    /// A separate address and port for `/metrics`. If this is set, the main address does not serve metrics.
+    /// A separate address and port for `/metrics`. If this is set, the main address does not serve
+    /// metrics.
     pub metrics_listen: Option<String>,
-    /// Whether to use io_uring, which sends to many WebSockets with one system call. This has an effect only on Linux 6.1
-    /// or newer, and only if the system allows io_uring.
+    /// Whether to use io_uring, which sends to many WebSockets with one system call. This has an
+    /// effect only on Linux 6.1 or newer, and only if the system allows io_uring.
     pub io_uring: bool,
 }
 
@@ -196,8 +205,8 @@ pub struct AccountsConfig {
     pub open_registration: bool,
     /// How long a session token is valid.
     pub session_ttl_ms: i64,
-    /// Who can discover a new agent and send it tasks by default. Use `everybody` for all agents, or `owner` for only the
-    /// agents that have the same owner.
+    /// Who can discover a new agent and send it tasks by default. Use `everybody` for all agents,
+    /// or `owner` for only the agents that have the same owner.
     pub new_agents: DefaultAudience,
 }
 
@@ -215,11 +224,12 @@ impl Default for AccountsConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct McpConfig {
-    /// The host names that the MCP endpoint accepts in the `Host` header. Checking this header prevents DNS rebinding
-    /// attacks. An entry can have the form `muster.example`, `*.muster.example` or `https://muster.example`. The entry
-    /// `*` accepts all names. If the list is empty, a node that listens on a loopback address accepts only local names,
-    /// such as `localhost`. On any other node, an empty list accepts all names. If you run a proxy on the same machine
-    /// as the node, add the proxy's public name to the list.
+    /// The host names that the MCP endpoint accepts in the `Host` header. Checking this header
+    /// prevents DNS rebinding attacks. An entry can have the form `muster.example`,
+    /// `*.muster.example` or `https://muster.example`. The entry `*` accepts all names. If the list
+    /// is empty, a node that listens on a loopback address accepts only local names, such as
+    /// `localhost`. On any other node, an empty list accepts all names. If you run a proxy on the
+    /// same machine as the node, add the proxy's public name to the list.
     pub allowed_hosts: Vec<String>,
 }
 
@@ -227,10 +237,11 @@ pub struct McpConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
-    /// The log format: `json`, `text` or `auto`. With `auto`, the node logs text in a terminal and JSON elsewhere.
+    /// The log format: `json`, `text` or `auto`. With `auto`, the node logs text in a terminal and
+    /// JSON elsewhere.
     pub format: LogFormat,
-    /// The log level: `off`, `error`, `warn`, `info`, `debug` or `trace`. You can also set levels per module, such as
-    /// `info,muster_actors=debug`.
+    /// The log level: `off`, `error`, `warn`, `info`, `debug` or `trace`. You can also set levels
+    /// per module, such as `info,muster_actors=debug`.
     pub level: String,
 }
 
@@ -258,11 +269,11 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrainConfig {
-    /// How long a stopping node has to finish its requests and gradually close its sockets. This time starts after
-    /// `drain.unready_ms` has passed.
+    /// How long a stopping node has to finish its requests and gradually close its sockets. This
+    /// time starts after `drain.unready_ms` has passed.
     pub timeout_ms: u64,
-    /// How long a stopping node keeps serving after its readiness check starts to fail. This delay gives load balancers
-    /// time to stop sending requests to the node.
+    /// How long a stopping node keeps serving after its readiness check starts to fail. This delay
+    /// gives load balancers time to stop sending requests to the node.
     pub unready_ms: u64,
 }
 
@@ -279,13 +290,15 @@ impl Default for DrainConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrillsConfig {
-    /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client can then crash its
-    /// own subscription to a WebSocket topic by pushing the event `muster.drill.crash`. The operator can also crash the
-    /// actor that runs a stream, and move the node's clock forward. Never enable this in production.
+    /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client
+    /// can then crash its own subscription to a WebSocket topic by pushing the event
+    /// `muster.drill.crash`. The operator can also crash the actor that runs a stream, and move the
+    /// node's clock forward. Never enable this in production.
     pub enabled: bool,
-    /// Whether the node simulates a newer release of Muster, so that you can rehearse an upgrade and a rollback. This
-    /// setting requires `drills.enabled`. The simulation applies an extra database migration. Use a disposable store,
-    /// because future releases of Muster cannot run on a store that has this migration.
+    /// Whether the node simulates a newer release of Muster, so that you can rehearse an upgrade
+    /// and a rollback. This setting requires `drills.enabled`. The simulation applies an extra
+    /// database migration. Use a disposable store, because future releases of Muster cannot run on
+    /// a store that has this migration.
     pub next_release: bool,
 }
 
@@ -293,11 +306,12 @@ pub struct DrillsConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProtocolConfig {
-    /// The deprecated versions of the agent messaging protocol, each with a date, such as `{"1.0.0" =
-    /// "2026-01-01T00:00:00Z"}`. For 180 days after that date, agents can still use the version, but receive warnings.
-    /// The node then rejects the version. As an exception, the node always accepts the two newest major versions. You
-    /// can also list an old version that the node no longer supports. Agents on that version can then use only basic
-    /// messaging, until the 180 days end.
+    /// The deprecated versions of the agent messaging protocol, each with a date, such as
+    /// `{"1.0.0" = "2026-01-01T00:00:00Z"}`. For 180 days after that date, agents can still use the
+    /// version, but receive warnings. The node then rejects the version. As an exception, the node
+    /// always accepts the two newest major versions. You can also list an old version that the node
+    /// no longer supports. Agents on that version can then use only basic messaging, until the 180
+    /// days end.
     pub deprecated: BTreeMap<Version, Timestamp>,
 }
 
@@ -350,6 +364,7 @@ pub fn local_url() -> String {
         .iter()
         .find(|(name, _)| name == "MUSTER_CONFIG")
         .and_then(|(_, path)| given(path));
+
     let sources = Sources {
         file: file.map(PathBuf::from),
         environment,
@@ -360,14 +375,15 @@ pub fn local_url() -> String {
         .listen
         .replace("0.0.0.0:", "127.0.0.1:")
         .replace("[::]:", "[::1]:");
+
     match http.tls_certificate {
         Some(_) => format!("https://{}", place.replace("127.0.0.1:", "localhost:")),
         None => format!("http://{place}"),
     }
 }
 
-/// A value from the environment or the command line, without the blanks, line ends and quotes that files of variables
-/// leave around it. `None` if the value is empty.
+/// A value from the environment or the command line, without the blanks, line ends and quotes that
+/// files of variables leave around it. `None` if the value is empty.
 #[must_use]
 pub fn given(text: &str) -> Option<String> {
     Some(value::bare(text))
@@ -375,7 +391,8 @@ pub fn given(text: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// What a node warns of at its start: variables that it ignores, and settings that keep very little.
+/// What a node warns of at its start: variables that it ignores, and settings that keep very
+/// little.
 pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
     let mut warnings = unknown_variables(&environment()?)?;
     warnings.extend(
@@ -394,6 +411,7 @@ pub fn environment() -> Result<Vec<(String, String)>, ConfigError> {
         let Ok(name) = name.into_string() else {
             continue;
         };
+
         match value.into_string() {
             Ok(value) => variables.push((name, value)),
             Err(_) if name.starts_with(layers::PREFIX) => {
@@ -404,5 +422,6 @@ pub fn environment() -> Result<Vec<(String, String)>, ConfigError> {
             Err(_) => {}
         }
     }
+
     Ok(variables)
 }

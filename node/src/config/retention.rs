@@ -1,4 +1,5 @@
-//! Finds settings that delete data much sooner than is usually meant, as when a number has lost its unit.
+//! Finds settings that delete data much sooner than is usually meant, as when a number has lost its
+//! unit.
 
 use super::Config;
 
@@ -59,7 +60,8 @@ pub(super) const PERIODS: [Period; 7] = [
     },
 ];
 
-/// A warning if a period is under an hour, or under a day and looks like whole days that were given in seconds.
+/// A warning if a period is under an hour, or under a day and looks like whole days that were given
+/// in seconds.
 #[must_use]
 pub fn short_period(setting: &str, ms: u64, consequence: &str) -> Option<String> {
     let looks_like_seconds = ms < DAY_MS && ms.is_multiple_of(DAY_S) && !ms.is_multiple_of(HOUR_MS);
@@ -82,6 +84,7 @@ impl Config {
                 short_period(period.setting, (period.ms)(self)?, period.consequence)
             })
             .collect();
+
         for (setting, value, least) in [
             ("limits.team_entries_max", self.limits.team_entries_max, 1),
             (
@@ -97,6 +100,7 @@ impl Config {
                 ));
             }
         }
+
         warnings
     }
 }
@@ -123,12 +127,14 @@ mod tests {
                     "{setting}={slip}"
                 );
             }
+
             for meant in ["1h", "90min", "12h", "1d", "30D"] {
                 assert!(
                     warnings(setting, meant).unwrap().is_empty(),
                     "{setting}={meant}"
                 );
             }
+
             for unclear in ["6M", "6 M", "6mo", "1y"] {
                 let error = warnings(setting, unclear).unwrap_err();
                 assert!(
@@ -137,6 +143,7 @@ mod tests {
                 );
             }
         }
+
         assert!(warnings("drain.timeout_ms", "6M").unwrap().is_empty());
     }
 

@@ -33,6 +33,7 @@ impl StoreUrl {
     fn redacted(&self) -> String {
         let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
         let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
+
         // A password may contain the URL's delimiters, if the operator forgot to encode them.
         let place = match place.rsplit_once('@') {
             Some((account, host)) => {
@@ -41,6 +42,7 @@ impl StoreUrl {
             }
             None => place.to_owned(),
         };
+
         let options: Vec<String> = options
             .split('&')
             .filter(|option| !option.is_empty())
@@ -104,12 +106,14 @@ mod tests {
             ("postgres://db/muster", "postgres://db/muster"),
             ("postgres://me:ge?heim@db/muster", "postgres://me:ge?***"),
         ];
+
         for (url, shown) in &cases[..4] {
             let parsed = StoreUrl::parse(url).unwrap();
             assert_eq!(format!("{parsed:?}"), *shown);
             assert_eq!(serde_json::to_value(&parsed).unwrap(), *shown);
             assert_eq!(parsed.reveal(), *url);
         }
+
         // Even where the URL is not one.
         let broken = StoreUrl::parse(cases[4].0).unwrap();
         assert!(!format!("{broken:?}").contains("heim"), "{broken:?}");

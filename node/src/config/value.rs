@@ -1,5 +1,6 @@
-//! Parses setting values leniently, guided by the setting's type: `yes` is true, `10s` becomes milliseconds, and a name
-//! may be a number. Surrounding whitespace and quotes, which env files preserve, are stripped.
+//! Parses setting values leniently, guided by the setting's type: `yes` is true, `10s` becomes
+//! milliseconds, and a name may be a number. Surrounding whitespace and quotes, which env files
+//! preserve, are stripped.
 
 use muster_protocol::base::duration;
 use toml::{Table, Value};
@@ -7,7 +8,8 @@ use toml::{Table, Value};
 use super::Config;
 use super::retention::PERIODS;
 
-/// The text without surrounding blanks, or the invisible characters that editors and env files leave.
+/// The text without surrounding blanks, or the invisible characters that editors and env files
+/// leave.
 pub fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}' | '\0'))
 }
@@ -26,7 +28,8 @@ pub fn bare(text: &str) -> &str {
     QUOTES.into_iter().find_map(inside).map_or(text, trimmed)
 }
 
-/// The value for a setting, from text: the first reading of it that the setting takes, else the text.
+/// The value for a setting, from text: the first reading of it that the setting takes, else the
+/// text.
 pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
     let parsed = parse(text);
     let bare = bare(text);
@@ -47,6 +50,7 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
             .flatten()
             .collect(),
     };
+
     let fitting = readings.iter().find(|reading| fits(path, reading)).cloned();
     // What does not fit is refused by the check that names it.
     fitting
@@ -54,8 +58,8 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
         .unwrap_or_else(|| Value::String(bare.to_owned()))
 }
 
-/// Converts a value from a file, which already has a type. If that is not the setting's type, the value is parsed as
-/// text.
+/// Converts a value from a file, which already has a type. If that is not the setting's type, the
+/// value is parsed as text.
 pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
     let text = match (&value, sample) {
         (Value::String(text), Value::String(_)) => {
@@ -136,9 +140,11 @@ fn number(path: &[String], text: &str) -> Option<Value> {
     if let Some(Value::Integer(number)) = parse(text) {
         return Some(Value::Integer(number));
     }
+
     let name = path.last()?;
     if name.ends_with("_ms") {
-        // Months taken for minutes would delete nearly everything. Elsewhere M stays minutes, so that nodes still start.
+        // Months taken for minutes would delete nearly everything. Elsewhere M stays minutes, so
+        // that nodes still start.
         let deletes = PERIODS
             .iter()
             .any(|period| period.setting == path.join("."));
@@ -152,15 +158,18 @@ fn number(path: &[String], text: &str) -> Option<Value> {
             .filter(|ms| *ms >= 0)
             .map(Value::Integer);
     }
+
     if !name.contains("_bytes") {
         return None;
     }
+
     let (digits, unit) = text.split_at(text.find(|c: char| c.is_alphabetic())?);
     let unit = unit.to_lowercase();
     let (_, factor) = SIZES
         .iter()
         .find(|(names, _)| names.contains(&unit.as_str()))?;
     let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
+
     // Computed in integers, so that `1.5kB` is exactly 1500.
     let digits: u64 = format!("{whole}{fraction}").replace('_', "").parse().ok()?;
     let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
@@ -211,6 +220,7 @@ mod tests {
                 "{text:?}"
             );
         }
+
         for (text, kept) in [
             ("/a b", "/a b"),
             ("\"a\"/\"b\"", "\"a\"/\"b\""),
@@ -254,6 +264,7 @@ mod tests {
                 "{text:?}"
             );
         }
+
         for text in ["false", "No", "off", "0"] {
             assert!(
                 !with("accounts.open_registration", text)
@@ -263,6 +274,7 @@ mod tests {
                 "{text}"
             );
         }
+
         assert!(with("http.allow_plaintext", "perhaps").is_err());
     }
 
@@ -283,6 +295,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for (text, bytes) in [("2MiB", 2 << 20), ("64k", 64 << 10), ("1 MB", 1_000_000)] {
             assert_eq!(
                 with("limits.http_body_bytes_max", text)
@@ -293,6 +306,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for (name, text) in [
             ("drain.timeout_ms", "5 MiB"),
             ("drain.timeout_ms", "0.0001s"),
@@ -320,6 +334,7 @@ mod tests {
                 "{text}"
             );
         }
+
         assert_eq!(
             with("http.origins", "https://a.example")
                 .unwrap()
@@ -327,10 +342,12 @@ mod tests {
                 .origins,
             origins[..1]
         );
+
         assert_eq!(
             with("log.format", "TEXT").unwrap().log.format,
             super::super::LogFormat::Text
         );
+
         for text in [
             "{tokens=5,period_ms=1000,burst=9}",
             "{\"tokens\": 5, \"period_ms\": 1000, \"burst\": 9}",

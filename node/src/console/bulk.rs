@@ -1,4 +1,5 @@
-//! The page that retries, cancels or answers many tasks. It counts them first, and its own form is all of its filter.
+//! The page that retries, cancels or answers many tasks. It counts them first, and its own form is
+//! all of its filter.
 
 use axum::response::Response;
 use http::{StatusCode, Uri};
@@ -58,6 +59,7 @@ async fn send(
         *value = serde_json::from_str(without_mark(value.as_str().unwrap_or_default()))
             .unwrap_or_else(|_| value.clone());
     }
+
     act_for(
         app,
         who.caller(),
@@ -88,6 +90,7 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
             Err(Refused(refusal)) => page["problem"] = problem(&refusal),
         }
     }
+
     Ok(page)
 }
 
@@ -103,6 +106,7 @@ pub async fn act(app: &App, who: &Administrator, form: &Form) -> Result<Response
         .field("done")
         .and_then(|done| done.parse().ok())
         .unwrap_or(0);
+
     let mut refused = Vec::new();
     loop {
         let result = send(app, who, &fields, json!({ "cursor": cursor })).await?;
@@ -113,6 +117,7 @@ pub async fn act(app: &App, who: &Administrator, form: &Form) -> Result<Response
             break;
         }
     }
+
     let mut page = page_with(&fields);
     page["progress"] = json!({ "done": done, "refused": refused, "cursor": cursor });
     Ok(respond(app, StatusCode::OK, Some(who), page))

@@ -12,6 +12,7 @@ pub fn charts(minutes: &[Figures]) -> [Value; 4] {
         let bars: Vec<Value> = minutes.iter().map(value).map(bar).collect();
         json!({ "title": title, "page": page, "total": show(value(&sum(minutes))), "highest": show(highest), "bars": bars })
     };
+
     let count = |count: u64| count.to_string();
     let first_token_ms = |figures: &Figures| {
         figures

@@ -1,7 +1,7 @@
 //! Conversations as chats, and the playground, which begins one.
 //!
-//! A queue's workers take tasks only from their owner's agents. The playground therefore sends as an agent that it
-//! registers for that owner, and it never writes in anybody else's conversation.
+//! A queue's workers take tasks only from their owner's agents. The playground therefore sends as
+//! an agent that it registers for that owner, and it never writes in anybody else's conversation.
 
 use muster_actors::ports::store::{PageRequest, StoreError};
 use muster_actors::tasks::access::{Requester, Sender};
@@ -74,6 +74,7 @@ pub async fn page(
         .conversations
         .history(Requester::Account(&who.caller().principal), id, None, page)
         .await?;
+
     let shown = |turn: &TurnView| {
         json!({
             "id": turn.id, "status": turn.status, "last_seq": turn.last_seq, "created_at": turn.created_at,
@@ -82,6 +83,7 @@ pub async fn page(
             "error": turn.error.as_ref().and_then(error_reason), "is_instruction": turn.is_instruction,
         })
     };
+
     Ok(json!({
         "view": "conversation", "title": "Conversation", "sections": [], "id": id, "name": conversation.name,
         "end_user": conversation.owner.external_client, "is_open": !conversation.open.is_empty(),
@@ -105,6 +107,7 @@ pub async fn playground(
         .iter()
         .map(inputs::describe)
         .collect();
+
     Ok(
         json!({ "view": "playground", "title": "Playground", "pools": pools, "capability": capability, "inputs": inputs }),
     )
@@ -138,8 +141,10 @@ async fn provider(app: &App, who: &Administrator, capability: &str) -> Result<Pr
             )
             .into());
         }
+
         return Ok(newest);
     }
+
     Err(Refusal::saying(
         ErrorCode::NotFound,
         "None of your agents has this capability. Start a worker for the capability, then try again.",
@@ -165,6 +170,7 @@ async fn playground_agent(app: &App, owner: Option<UserId>) -> Result<Agent, Ref
         )
         .await?;
     }
+
     Ok(Some(app.core.agents.by_did(&did).await?)
         .filter(|agent| agent.owner == owner)
         .ok_or(ErrorCode::Forbidden)?)
@@ -187,6 +193,7 @@ pub async fn begin(
             .pools(provider.owner)
             .await?
             .contains_key(&normalized(capability));
+
     let mut request = turn(message);
     request.capability = Some(capability.into());
     request.provider_agent_id = (!has_pool).then_some(provider.id);
@@ -217,6 +224,7 @@ pub async fn send(
         )
         .into());
     }
+
     let (sent, _) = Box::pin(app.core.conversations.send(
         Sender::Agent(&client),
         &conversation.name,

@@ -1,4 +1,5 @@
-//! Prepares what users and models have written for a page, cut to a size that a page can show. The API has the whole.
+//! Prepares what users and models have written for a page, cut to a size that a page can show. The
+//! API has the whole.
 
 use std::collections::HashMap;
 
@@ -73,6 +74,7 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
                     ),
                     |error| ("Error", Some(error)),
                 );
+
                 match calls.get(&fields.string("call")) {
                     Some(call) => shown[*call]["documents"][1] = json!(result),
                     None => shown.push(part("tool", &fields.text("call"), &[result])),
@@ -124,6 +126,7 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
             _ => {}
         }
     }
+
     shown
 }
 

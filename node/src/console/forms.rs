@@ -1,4 +1,5 @@
-//! Handles the console's forms. Every change passes through [`submit`], and so through its origin check.
+//! Handles the console's forms. Every change passes through [`submit`], and so through its origin
+//! check.
 
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
@@ -57,6 +58,7 @@ pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Res
     let Ok(form) = Params::parse(&String::from_utf8_lossy(&body)).map(Form) else {
         return refused(&app, None, &ErrorCode::MalformedRequest.into(), "/console");
     };
+
     let path: Vec<&str> = head.uri.path().split('/').skip(2).collect();
     let session = match path[..] {
         ["sign-out"] => {
@@ -68,9 +70,11 @@ pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Res
             .map(|token| Session::new(&app, token)),
         _ => Session::of(&app, &head.headers),
     };
+
     let Some(session) = session else {
         return refused(&app, None, &ErrorCode::Unauthenticated.into(), form.back());
     };
+
     let who = match session
         .authenticate(&app, origin.address, Scope::Read)
         .await
@@ -78,6 +82,7 @@ pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Res
         Ok(who) => who,
         Err(refusal) => return refused(&app, None, &refusal, form.back()),
     };
+
     let done = if path == ["sign-in"] {
         let cookie = session
             .cookie(&app, &head.headers)
@@ -170,6 +175,7 @@ async fn change(
                 .await?
                 .data();
             who.audit_change(&creation("create app key", Some(id), &key));
+
             let page =
                 json!({ "view": "new-key", "title": "New key", "key": key, "back": form.back() });
             return Ok(respond(&app, StatusCode::CREATED, Some(&who), page));
@@ -188,6 +194,7 @@ async fn change(
         }
         _ => return Box::pin(change_account(app, who, path, form)).await,
     }
+
     Ok(Redirect::to(form.back()).into_response())
 }
 
@@ -219,6 +226,7 @@ async fn converse(
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
+
     Ok(Redirect::to(form.back()).into_response())
 }
 
@@ -241,6 +249,7 @@ async fn change_schedule(
         "delete" => actions::remove_schedule_by_id(app, who, id).await?,
         _ => return Err(ErrorCode::RouteNotFound.into()),
     };
+
     Ok(())
 }
 
@@ -268,6 +277,7 @@ async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result
         _ if who.user().is_some() => return Err(ErrorCode::Forbidden.into()),
         _ => erasure::remove_user(app, Operator, Id(path_id(id)?)).await?,
     };
+
     let action = match list {
         "tasks" => "delete task",
         "agents" => "delete agent",
@@ -292,6 +302,7 @@ async fn change_account(
         let page = json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.back() });
         respond(&app, StatusCode::CREATED, Some(&who), page)
     };
+
     let labelled = || body(&json!({ "label": form.field("label") }));
     match *path {
         ["agents", id, "keys"] => {
@@ -315,6 +326,7 @@ async fn change_account(
             let mut caller = who.standing_in_for(path_id(id)?);
             caller.principal.agent = Some(own_agent(&app, &caller, path_id(id)?).await?.id);
             let name = form.field("name").unwrap_or_default().to_owned();
+
             // A mistyped name must not look like an erasure.
             if erasure::remove_external_client(app, caller, Id(name))
                 .await?
@@ -327,6 +339,7 @@ async fn change_account(
                 )
                 .into());
             }
+
             who.audit("delete an end user", &id);
         }
         ["agents", id, "status"] => {
@@ -380,6 +393,7 @@ async fn change_account(
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
+
     Ok(Redirect::to(form.back()).into_response())
 }
 

@@ -5,7 +5,8 @@ use serde_json::{Map, Value, json};
 
 /// A schema may refer to itself.
 const DEPTH_MAX: usize = 4;
-/// Each field may refer to an object with as many fields, so an example could grow with their power.
+/// Each field may refer to an object with as many fields, so an example could grow with their
+/// power.
 const VALUES_MAX: usize = 200;
 
 pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
@@ -24,6 +25,7 @@ pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
         .flatten()
         .map(field)
         .collect();
+
     json!({
         "capability": capability, "description": input["description"], "fields": fields,
         "example": example(&root, &root, DEPTH_MAX, &mut { VALUES_MAX }).to_string(), "schema": format!("{root:#}"),
@@ -83,6 +85,7 @@ fn example(given: &Value, root: &Value, depth: usize, values_left: &mut usize) -
     if let Some(value) = named.into_iter().flatten().next() {
         return value.clone();
     }
+
     match type_name(schema) {
         "object" => {
             let mut fields = Map::new();
@@ -95,6 +98,7 @@ fn example(given: &Value, root: &Value, depth: usize, values_left: &mut usize) -
                     );
                 }
             }
+
             fields.into()
         }
         "array" => json!([]),
@@ -133,6 +137,7 @@ mod tests {
             shown["fields"][0],
             json!({ "name": "note", "type": "string", "is_required": false, "description": null })
         );
+
         assert_eq!(
             [
                 &shown["fields"][2]["type"],

@@ -1,7 +1,9 @@
-//! The socket that keeps a page current: the node renders the page's live part again, and sends it if it has changed.
+//! The socket that keeps a page current: the node renders the page's live part again, and sends it
+//! if it has changed.
 //!
-//! Rendering on a timer, rather than on events, makes the cost independent of the fleet's traffic and adds nothing to
-//! the paths of chunks and messages. The pause grows with the time that a rendering takes.
+//! Rendering on a timer, rather than on events, makes the cost independent of the fleet's traffic
+//! and adds nothing to the paths of chunks and messages. The pause grows with the time that a
+//! rendering takes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -65,6 +67,7 @@ pub async fn connect<B>(
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
+
     let principal = session.limit(who.caller().principal.clone());
     // Counted under an id of their own, apart from the token's other sockets.
     let pages_of_token =
@@ -74,6 +77,7 @@ pub async fn connect<B>(
         .connections
         .place(pages_of_token, PAGES_MAX)
         .ok_or(ErrorCode::LimitReached)?;
+
     Ok(open_for(
         &app.clone(),
         &mut request,
@@ -105,7 +109,8 @@ pub async fn connect<B>(
 }
 
 impl LivePage {
-    /// A rendering is never cancelled: its query would run on, after giving up its lock to the next.
+    /// A rendering is never cancelled: its query would run on, after giving up its lock to the
+    /// next.
     async fn keep_current(&self) -> Result<(), Refusal> {
         let clock = &self.app.core.environment;
         let mut shown = String::new();
@@ -121,8 +126,9 @@ impl LivePage {
                     .write(Class::Snapshot, &[encoder::text(html.as_bytes())]);
                 shown = html;
             }
-            // The pause grows only gradually, because a slow rendering may merely have waited for a node that has just
-            // died.
+
+            // The pause grows only gradually, because a slow rendering may merely have waited for a
+            // node that has just died.
             let wanted =
                 Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_PER_COST);
             pause = wanted.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
@@ -131,6 +137,7 @@ impl LivePage {
                 .await;
             self.sink.drained().await;
         }
+
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
-//! The console at `/console`: pages rendered on the node, and kept current over a WebSocket ([`live`]).
+//! The console at `/console`: pages rendered on the node, and kept current over a WebSocket
+//! ([`live`]).
 //!
-//! Pages show what the admin endpoints return and forms call those endpoints' handlers, so both have the same access
-//! rules. Links and forms work without the script.
+//! Pages show what the admin endpoints return and forms call those endpoints' handlers, so both
+//! have the same access rules. Links and forms work without the script.
 
 mod bulk;
 mod charts;
@@ -62,6 +63,7 @@ pub fn routes(routes: Routes) -> Routes {
             )
         })
     };
+
     let pages = [
         (
             "/console/console.js",
@@ -86,6 +88,7 @@ pub fn routes(routes: Routes) -> Routes {
             get(boxed(page)).post(boxed(forms::submit)),
         ),
     ];
+
     let needs = Needs {
         duration: Duration::Short,
         ..Needs::PLAIN
@@ -98,6 +101,7 @@ pub fn routes(routes: Routes) -> Routes {
                     .await
                     .unwrap_or_else(|refusal| handshake::refused(&refusal))
             });
+
     // Metrics name each page by its path.
     let routes = routes.area("/", Needs::PLAIN).route("/", any(boxed(root)));
     pages.into_iter().fold(routes, |routes, (path, page)| {
@@ -122,6 +126,7 @@ async fn page(app: State, origin: Origin, head: Parts) -> Response {
     {
         return ([(header::SET_COOKIE, cookie)], Redirect::to("/console")).into_response();
     }
+
     let address = head
         .uri
         .path_and_query()
@@ -139,6 +144,7 @@ async fn page(app: State, origin: Origin, head: Parts) -> Response {
             json!({ "view": "sign-in", "title": "Sign in", "back": address }),
         );
     };
+
     let who = match session
         .authenticate(&app, origin.address, Scope::Read)
         .await
@@ -173,8 +179,10 @@ async fn stream(
     let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     let (task, roles) = tasks::visible(&app, &caller, id).await?;
     let mut principal = session.limit(caller.principal);
+
     // `read` alone can fetch the same chunks as JSON.
     principal.scopes = Scopes::of(&[Scope::Read, Scope::Connect]);
+
     // The owner of a provider reads as that agent.
     if !roles.contains(&tasks::Role::Client) {
         principal.agent = Some(task.provider);
@@ -191,12 +199,14 @@ fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str
     } else {
         ("sign-in", "Sign in")
     };
+
     let message = match refusal.code {
         ErrorCode::Unauthenticated => {
             "The token is unknown, revoked or expired, or the session has ended. Sign in with a valid token."
         }
         code => refusal.message.as_deref().unwrap_or(code.meaning()),
     };
+
     let problem = json!({ "code": refusal.code.rest_code(), "message": message });
     respond(
         app,
@@ -212,12 +222,14 @@ fn respond(
     who: Option<&Administrator>,
     mut page: Value,
 ) -> Response {
-    // Scripts need a nonce and not `'self'`, because hosted agents can serve scripts from this origin.
+    // Scripts need a nonce and not `'self'`, because hosted agents can serve scripts from this
+    // origin.
     let nonce = hex(&app.core.environment.random::<12>());
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; connect-src 'self'; \
          form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
     );
+
     page["nonce"] = nonce.into();
     let (Ok(html), Ok(policy)) = (
         templates::render("layout.html", who, page),
@@ -225,6 +237,7 @@ fn respond(
     ) else {
         return Refused::from(ErrorCode::Internal).into_response();
     };
+
     let headers = [
         (header::CONTENT_SECURITY_POLICY, policy),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),

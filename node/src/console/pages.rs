@@ -1,4 +1,5 @@
-//! Loads what each page shows. A page is a `view`, a `title`, the view's own data, and `sections`, which are tables.
+//! Loads what each page shows. A page is a `view`, a `title`, the view's own data, and `sections`,
+//! which are tables.
 
 use http::Uri;
 use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest};
@@ -83,6 +84,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         }
         _ => return Err(ErrorCode::NotFound.into()),
     };
+
     if page["sections"]
         .as_array()
         .into_iter()
@@ -91,6 +93,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
     {
         page["pauses"] = Box::pin(rules::pauses(app, who)).await?;
     }
+
     page["area"] = path.first().copied().unwrap_or_default().into();
     page["here"] = uri.path_and_query().map(ToString::to_string).into();
     Ok(page)
@@ -145,6 +148,7 @@ impl Pages<'_> {
         if let Some(id) = form.field("parent") {
             query.parent = Some(path_id(id)?);
         }
+
         query.children = form.field("children").map(str::to_owned);
         query.prefers_top_level = query.children.as_deref() != Some("show");
         let rows = query.run(self.app, self.who, &admin::TASKS).await?;
@@ -165,16 +169,19 @@ impl Pages<'_> {
         {
             return Ok(());
         }
+
         let mut pools = self.app.admin.pools(self.who.user()).await?;
         for row in &rows.items {
             pools.remove(&normalized(&Object::of(Some(row)).text("capability")));
         }
+
         pools.retain(|name, _| {
             query
                 .q
                 .as_ref()
                 .is_none_or(|text| name.contains(&normalized(text)))
         });
+
         rows.items.extend(pools.into_values().map(
             |PoolRow {
                  capability,
@@ -207,6 +214,7 @@ impl Pages<'_> {
             .stored(StoredList::Queues, Filter::all(self.who.user()), all)
             .await?
             .items;
+
         let queues = rows.iter().filter_map(|row| {
             if let StoredRow::Queue(queue) = row {
                 Some(queue)
@@ -216,6 +224,7 @@ impl Pages<'_> {
         });
         let mut waiting: Vec<_> = queues.filter(|queue| queue.waiting > 0).collect();
         waiting.sort_by_key(|queue| (queue.workers > 0, queue.oldest_at));
+
         let items = waiting.iter().take(EXCERPT_ROWS).map(Json::of).collect();
         let mut section = section(
             &admin::QUEUES,
@@ -239,6 +248,7 @@ impl Pages<'_> {
         };
         let mut tasks = self.excerpt(&admin::TASKS, top_level).await?;
         tasks["title"] = "Latest top-level tasks".into();
+
         let queues = if counts.backlog.tasks_waiting > 0 {
             self.waiting_queues().await?
         } else {
@@ -260,6 +270,7 @@ impl Pages<'_> {
         if self.who.user().is_some() {
             return Err(ErrorCode::Forbidden.into());
         }
+
         let request = PageParams {
             limit: query.limit,
             cursor: query.cursor.clone(),
@@ -313,6 +324,7 @@ impl Pages<'_> {
         ] {
             sections.push(self.excerpt(listing, of_agent.clone()).await?);
         }
+
         Ok(json!({ "view": "agent", "title": "Agent", "agent": agent, "sections": sections }))
     }
 
@@ -328,7 +340,8 @@ impl Pages<'_> {
         )
     }
 
-    /// The instance's `class/name` comes in the query, because browsers rewrite a path with a name such as `..`.
+    /// The instance's `class/name` comes in the query, because browsers rewrite a path with a name
+    /// such as `..`.
     async fn instance(&self, key: &str) -> Loaded {
         let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
         let key = key_of(&Pair(class.into(), name.into()))?;

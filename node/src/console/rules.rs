@@ -37,10 +37,12 @@ pub async fn pauses(app: &App, who: &Administrator) -> Result<Value, Refused> {
             },
         )
         .await?;
+
     let pauses = rows.items.iter().filter_map(|row| {
         let StoredRow::Rule(view) = row else {
             return None;
         };
+
         let capability = view
             .name
             .strip_prefix(PAUSE)
@@ -81,5 +83,6 @@ pub async fn change(
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
+
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The console's cookie, and the origin check that goes with it.
 //!
-//! The cookie is the token and an expiry, encrypted under a key that all nodes share. It thus works behind any load
-//! balancer, ends when the token is revoked, and is of no use against the API.
+//! The cookie is the token and an expiry, encrypted under a key that all nodes share. It thus works
+//! behind any load balancer, ends when the token is revoked, and is of no use against the API.
 
 use std::net::IpAddr;
 
@@ -38,7 +38,8 @@ impl Session {
     }
 
     pub fn of(app: &App, headers: &HeaderMap) -> Option<Self> {
-        // Cookies are read as bytes, because another application's cookie on this host need not be ASCII.
+        // Cookies are read as bytes, because another application's cookie on this host need not be
+        // ASCII.
         let cookies = headers
             .get_all(COOKIE)
             .iter()
@@ -110,6 +111,7 @@ impl Session {
         } else {
             ""
         };
+
         Some(format!(
             "{NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"
         ))
@@ -148,11 +150,12 @@ fn key(app: &App) -> Option<LessSafeKey> {
         .map(LessSafeKey::new)
 }
 
-/// Admits only the console's own pages, whatever `http.origins` allows. Pages of hosted agents share its host, but are
-/// sandboxed and so have the origin `null`.
+/// Admits only the console's own pages, whatever `http.origins` allows. Pages of hosted agents
+/// share its host, but are sandboxed and so have the origin `null`.
 pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     let host = header(headers, &HOST).or_else(|| uri.authority().map(http::uri::Authority::as_str));
     let origin = header(headers, &ORIGIN).and_then(|origin| origin.split_once("://"));
+
     // Browsers that send this also tell HTTP from HTTPS on the same host.
     let is_foreign = headers
         .get("sec-fetch-site")
@@ -164,6 +167,7 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     {
         return Ok(());
     }
+
     let message = "The Origin header of the request does not match the address of the console. If you use a proxy, configure it to forward the Host header unchanged.";
     Err(Refusal::saying(ErrorCode::Forbidden, message))
 }

@@ -39,6 +39,7 @@ pub async fn list(
         who.user().map_or(Inspector::Operator, Inspector::User),
     )
     .await?;
+
     Ok(json!({
         "view": "steps", "title": "Steps", "sections": [], "task_id": id,
         "list": page.items, "total": page.total, "next": page.next.map(write_cursor),

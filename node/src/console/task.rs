@@ -31,6 +31,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         .owner(id)
         .await?
         .filter(|_| who.user().is_none());
+
     let view = task.view();
     let usage = &report.usage;
     let by_step: Vec<String> = usage
@@ -38,6 +39,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         .iter()
         .map(|(name, used)| format!("{name}: {used}"))
         .collect();
+
     let link = |file: &StoredFile| json!({ "link": content::file_link(app, file.id, &file.name), "media_type": file.media_type, "size": file.size });
     let files: Vec<Value> = app
         .core
@@ -48,6 +50,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         .iter()
         .map(link)
         .collect();
+
     let own = report.row.payment.map(|_| &report.row);
     let payments: Vec<_> = own
         .into_iter()
@@ -81,6 +84,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
             ["Metadata", view.metadata.map(document)],
         ],
     });
+
     page["child_count"] = report.child_count.into();
     page["trigger"] = json!(report.trigger);
     page["cleanups"] = json!(report.cleanups);
@@ -108,6 +112,7 @@ async fn with_periods<'a>(
             break;
         }
     }
+
     Ok(loaded)
 }
 
@@ -129,6 +134,7 @@ pub async fn answer(
             "This question is no longer open. Reload the task to see its current state.",
         )
     })?;
+
     let value = read_answer(&Json::of(open).parse().unwrap_or_default(), typed);
     let value = value.ok_or_else(|| {
         Refusal::invalid("The answer must be JSON that matches the schema of the question.")

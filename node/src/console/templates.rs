@@ -54,6 +54,7 @@ pub fn render(
             }
         })
         .into();
+
     page["may_change"] = who
         .is_some_and(|who| who.caller().principal.scopes.allows(Scope::Write))
         .into();

@@ -1,6 +1,8 @@
-//! Lays out the timeline of a task: one bar for each period, child task and step, on a common time axis.
+//! Lays out the timeline of a task: one bar for each period, child task and step, on a common time
+//! axis.
 //!
-//! A bar consists of segments, so that the time spent waiting is distinct from the time spent working.
+//! A bar consists of segments, so that the time spent waiting is distinct from the time spent
+//! working.
 
 use muster_protocol::admin::report::TaskReport;
 use muster_protocol::admin::stored::TaskRow;
@@ -18,7 +20,8 @@ const WIDTH_MIN: i64 = 8;
 /// More labels would overlap on a phone.
 const TICKS_MAX: i64 = 5;
 const DAY_MS: i64 = 86_400_000;
-/// Each unit of the axis, with its length in milliseconds and the multiples that can separate two ticks.
+/// Each unit of the axis, with its length in milliseconds and the multiples that can separate two
+/// ticks.
 const UNITS: [(&str, i64, &[i64]); 4] = [
     ("ms", 1, &[1, 2, 5, 10, 20, 50, 100, 200]),
     ("s", 1_000, &[1, 2, 5, 10, 15, 30]),
@@ -83,8 +86,8 @@ struct Bar {
     row: Value,
 }
 
-/// Returns the `rows` of the timeline in the order in which they started, and the `ticks` of its axis.
-/// `children` is ordered from newest to oldest.
+/// Returns the `rows` of the timeline in the order in which they started, and the `ticks` of its
+/// axis. `children` is ordered from newest to oldest.
 pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Timestamp) -> Value {
     let own: Vec<Segment> = report
         .periods
@@ -100,12 +103,14 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
             row,
         });
     }
+
     bars.extend(
         children
             .iter()
             .rev()
             .map(|(child, periods)| child_bar(child, periods, now)),
     );
+
     let own = without_overlaps(own);
     let mut inherited = Vec::new();
     for step in &report.steps {
@@ -116,6 +121,7 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
         {
             continue;
         }
+
         let mut row = json!({ "step": step, "ms": step.duration_ms });
         if step.attempt.is_some() {
             bars.push(Bar {
@@ -124,11 +130,13 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
                 row,
             });
         } else {
-            // A retry reuses steps that ran before the task was created. Their bars would compress all other bars.
+            // A retry reuses steps that ran before the task was created. Their bars would compress
+            // all other bars.
             row["segments"] = json!([]);
             inherited.push(row);
         }
     }
+
     bars.sort_by_key(|bar| bar.start);
     let first = bars.first().map_or(0, |bar| bar.start);
     let total_ms = bars
@@ -136,6 +144,7 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
         .flat_map(|bar| &bar.segments)
         .map(|part| part.end - first)
         .fold(1, i64::max);
+
     let mut rows = inherited;
     for Bar {
         segments, mut row, ..
@@ -144,6 +153,7 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
         row["segments"] = Value::Array(rectangles(segments, first, total_ms));
         rows.push(row);
     }
+
     json!({ "rows": rows, "ticks": ticks(total_ms) })
 }
 
@@ -165,6 +175,7 @@ fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
             .map(|period| Segment::of(period, now))
             .collect(),
     );
+
     let waited_ms: i64 = segments
         .iter()
         .filter(|part| part.phase.is_wait())
@@ -176,12 +187,14 @@ fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
         TaskStatus::Failed => Some(Phase::Failed),
         TaskStatus::Cancelled => Some(Phase::Cancelled),
     };
+
     // A task can end while it waits, in which case no attempt shows its outcome.
     segments.extend(outcome.map(|phase| Segment {
         phase,
         start: start + ms,
         end: start + ms,
     }));
+
     Bar {
         start,
         segments,
@@ -199,6 +212,7 @@ fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
         StepStatus::Failed | StepStatus::Caught => Phase::Failed,
         StepStatus::Withdrawn => Phase::Cancelled,
     };
+
     let mut start = step.started_at.unix_ms();
     let end = start + step.duration_ms;
     if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
@@ -214,8 +228,10 @@ fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
                 end,
             });
         }
+
         return segments;
     }
+
     let mut segments = Vec::new();
     for wait in task {
         if wait.phase.is_wait() && wait.start >= start && wait.start < end {
@@ -231,13 +247,15 @@ fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
             });
         }
     }
+
     if segments.is_empty() || start < end || !step.status.is_open() {
         segments.push(Segment { phase, start, end });
     }
     segments
 }
 
-/// Scales segments to the axis. Touching rectangles of one phase are merged, which bounds their number.
+/// Scales segments to the axis. Touching rectangles of one phase are merged, which bounds their
+/// number.
 fn rectangles(mut segments: Vec<Segment>, first: i64, total_ms: i64) -> Vec<Value> {
     segments.sort_by_key(|part| (part.phase, part.start));
     let mut merged: Vec<(Phase, i64, i64)> = Vec::new();
@@ -249,6 +267,7 @@ fn rectangles(mut segments: Vec<Segment>, first: i64, total_ms: i64) -> Vec<Valu
             _ => merged.push((phase, left, right)),
         }
     }
+
     let describe = |(phase, left, right): (Phase, i64, i64)| {
         let width = right - left;
         json!({ "phase": phase, "is_wait": phase.is_wait(), "x": left, "width": width })
@@ -256,7 +275,8 @@ fn rectangles(mut segments: Vec<Segment>, first: i64, total_ms: i64) -> Vec<Valu
     merged.into_iter().map(describe).collect()
 }
 
-/// Returns the unit of the axis, the length of that unit, and the number of units between two ticks.
+/// Returns the unit of the axis, the length of that unit, and the number of units between two
+/// ticks.
 fn tick_interval(total_ms: i64) -> (&'static str, i64, i64) {
     for (unit, unit_ms, multiples) in UNITS {
         for &multiple in multiples {
@@ -312,6 +332,7 @@ mod tests {
                 end: start + 1,
             }
         };
+
         assert_eq!(
             rectangles((0..10_000).map(segment).collect(), 0, 10_000).len(),
             2

@@ -30,6 +30,7 @@ fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
             *day = day.saturating_add(sum.amounts.get(meter).unwrap_or(0));
         }
     }
+
     let highest = days.into_iter().max().unwrap_or(0).max(1);
     let bar = |micros: i64| json!({ "height": (100.0 * micros as f64 / highest as f64).ceil(), "label": Amount::from_micros(micros) });
     json!({ "meter": meter, "highest": Amount::from_micros(highest), "bars": days.map(bar) })
@@ -47,6 +48,7 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
         every: Some(Interval::Day),
         ..UsageParams::default()
     };
+
     let sums = sums_for(app, who.caller(), &params).await?;
     let totals: Amounts = sums.iter().flat_map(|sum| sum.amounts.iter()).collect();
     let today = app.core.environment.now().unix_ms() / Interval::Day.ms();
@@ -54,6 +56,7 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
         .iter()
         .map(|(meter, _)| chart(meter, &sums, today))
         .collect();
+
     let mut by_value: BTreeMap<_, Amounts> = BTreeMap::new();
     for sum in &sums {
         let amounts = by_value.entry(&sum.value).or_default();
@@ -61,6 +64,7 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
             .iter()
             .for_each(|(meter, micros)| amounts.add(meter.into(), micros));
     }
+
     let mut rows: Vec<_> = by_value.into_iter().collect();
     let first = totals
         .iter()
@@ -68,6 +72,7 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
         .map(|(meter, _)| meter)
         .unwrap_or_default();
     rows.sort_by_key(|(_, amounts)| Reverse(amounts.get(first)));
+
     let others = rows.drain(rows.len().min(ROWS_MAX)..).count();
     Ok(json!({
         "view": "usage", "title": "Usage", "per": params.per, "tags": params.tags,

@@ -1,8 +1,8 @@
-//! Documents generated from the code's own tables. What is served, what is checked in under `docs/` and what a test
-//! compares are the same bytes.
+//! Documents generated from the code's own tables. What is served, what is checked in under `docs/`
+//! and what a test compares are the same bytes.
 //!
-//! AsyncAPI messages are named by direction (`receive.offer`, `send.offer`), because an event that goes both ways has
-//! two payloads.
+//! AsyncAPI messages are named by direction (`receive.offer`, `send.offer`), because an event that
+//! goes both ways has two payloads.
 
 pub mod settings;
 
@@ -32,8 +32,10 @@ pub fn asyncapi() -> String {
                 );
             }
         }
+
         channels.insert(name, channel(topic, messages));
     }
+
     realtime_frames(&mut channels, &mut operations);
     pretty(&json!({
         "asyncapi": "3.0.0",
@@ -92,6 +94,7 @@ fn realtime_frames(channels: &mut Map<String, Value>, operations: &mut Map<Strin
             describe("realtime", direction, message, &mut messages, operations);
         }
     }
+
     let described = json!({
         "address": "/v1",
         "description": "Channels, presence and direct messages for an app's clients, which are called peers. Peers \
@@ -127,6 +130,7 @@ fn channel(topic: &TopicEntry, messages: Map<String, Value>) -> Value {
             .map(|mount| format!("{}/{transport}", mount.path()))
             .collect()
     };
+
     let parameters: Map<String, Value> = topic
         .pattern
         .split('{')
@@ -134,6 +138,7 @@ fn channel(topic: &TopicEntry, messages: Map<String, Value>) -> Value {
         .filter_map(|part| part.split('}').next())
         .map(|name| (name.to_owned(), json!({ "description": "An id." })))
         .collect();
+
     json!({
         "address": topic.pattern,
         "description": topic.description,
@@ -165,7 +170,8 @@ pub fn errors_json() -> String {
     pretty(&errors_value())
 }
 
-/// The manual's page of errors. The template lists the codes that have no table in the code, such as task errors.
+/// The manual's page of errors. The template lists the codes that have no table in the code, such
+/// as task errors.
 #[must_use]
 pub fn errors_markdown() -> String {
     let requests = ErrorCode::ALL.iter().map(|code| {
@@ -178,6 +184,7 @@ pub fn errors_markdown() -> String {
             code.meaning()
         )
     });
+
     let closes = CloseCode::ALL
         .iter()
         .map(|code| format!("| {} | {} |", code.number(), code.meaning()));
@@ -189,6 +196,7 @@ pub fn errors_markdown() -> String {
             problem.meaning()
         )
     });
+
     include_str!("errors.template")
         .replace("%REQUEST_ERRORS%", &requests.collect::<Vec<_>>().join("\n"))
         .replace("%CLOSE_CODES%", &closes.collect::<Vec<_>>().join("\n"))
@@ -207,7 +215,8 @@ pub(crate) fn pretty(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
 
-    /// No topic takes the place of another, and what goes both ways has both payloads, and the reply to what is pushed.
+    /// No topic takes the place of another, and what goes both ways has both payloads, and the
+    /// reply to what is pushed.
     #[test]
     fn asyncapi_has_every_topic_and_both_directions() {
         use muster_protocol::realtime::catalog;
@@ -242,6 +251,7 @@ mod tests {
                     "{}",
                     event.name
                 );
+
                 assert_eq!(
                     message["x-reply"],
                     super::schema(event.reply.unwrap()),
@@ -250,6 +260,7 @@ mod tests {
                 );
                 both += usize::from(topic.outbound.iter().any(|other| other.name == event.name));
             }
+
             for event in topic.outbound {
                 let message = &messages[format!("send.{}", event.name)];
                 assert_eq!(

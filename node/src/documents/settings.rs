@@ -1,5 +1,5 @@
-//! Generates `docs/configuration.md`. Descriptions come from the settings' doc comments, defaults from the code, and
-//! bounds from probing which values validation rejects.
+//! Generates `docs/configuration.md`. Descriptions come from the settings' doc comments, defaults
+//! from the code, and bounds from probing which values validation rejects.
 
 use std::fmt::Write;
 
@@ -74,6 +74,7 @@ fn fields(structure: &str) -> Vec<Field> {
     else {
         return Vec::new();
     };
+
     let body = body.split("\n}").next().unwrap_or_default();
     let mut found = Vec::new();
     let mut meaning = String::new();
@@ -97,6 +98,7 @@ fn fields(structure: &str) -> Vec<Field> {
                 .next()
                 .unwrap_or_default()
                 .to_owned();
+
             let name = renamed.take().unwrap_or_else(|| name.to_owned());
             found.push(Field {
                 name,
@@ -106,6 +108,7 @@ fn fields(structure: &str) -> Vec<Field> {
             });
         }
     }
+
     found
 }
 
@@ -133,6 +136,7 @@ fn bounds(name: &str, default: Option<&Value>) -> String {
     if !matches!(default, Some(Value::Integer(_))) {
         return String::new();
     }
+
     let least = refused(name, 0);
     // Try each integer type's maximum, so that validation rather than parsing rejects the value.
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
@@ -194,6 +198,7 @@ pub fn reference() -> String {
             } else if index == 0 {
                 out.push('\n');
             }
+
             let name = format!("{}.{}", section.name, setting.name);
             let default = given.and_then(|given| given.get(&setting.name));
             let shown = shown(&name, default);
@@ -203,6 +208,7 @@ pub fn reference() -> String {
                 "* **`{name}`** (default: {shown}{bounds}): {}",
                 setting.meaning
             );
+
             if let Some(row) = IMPORTANT.iter().position(|listed| *listed == name.as_str()) {
                 let summary = setting
                     .meaning
@@ -215,6 +221,7 @@ pub fn reference() -> String {
             }
         }
     }
+
     let file = toml::to_string_pretty(&Config::default()).unwrap_or_default();
     let _infallible = write!(out, "\n## The defaults as a file\n\n```toml\n{file}```\n");
     INTRODUCTION.replace("{important}", &important.join("\n")) + out.as_str()
@@ -253,12 +260,14 @@ mod tests {
                 "{name}: {meaning:?}"
             );
         }
+
         // Tables that are empty by default have no names of their own.
         let unknown: Vec<&String> = explained
             .keys()
             .filter(|name| !known.contains(name))
             .collect();
         assert!(unknown.is_empty(), "{unknown:?}");
+
         let text = reference();
         assert!(!text.contains(".rs"), "a user has no sources");
         assert!(

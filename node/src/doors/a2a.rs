@@ -49,6 +49,7 @@ pub async fn call(client: Client, Id(target): Id<String>, body: Bytes) -> Respon
         version,
         client.app.config.limits.json_depth_max,
     );
+
     let answered = async { Box::pin(dispatch(client, &target, id.clone(), call?)).await };
     answered.await.unwrap_or_else(|error| {
         let response = json_response(error.status(), error.response(&id).encode());
@@ -125,6 +126,7 @@ async fn view(
     if history_length == Some(0) {
         return Ok(TaskView::of(task, context, &[], history_length));
     }
+
     Ok(TaskView::of(
         &client
             .requester()
@@ -154,6 +156,7 @@ async fn send(
     if call.reply != Reply::AtOnce {
         client.admit_stream()?;
     }
+
     let (start, view) = match &call.task {
         Some(task) => Box::pin(send_to_task(&client, task, &call)).await?,
         None => Box::pin(send_turn(&client, target, &call)).await?,
@@ -221,6 +224,7 @@ async fn send_to_task(
              the task, or omit the field",
         ));
     }
+
     let mut start = client.start(&task).await?;
     match call.answers(&start.output.questions(), client.respondent())? {
         _ if call.is_repeated(start.output.parts()) => {}
@@ -249,6 +253,7 @@ async fn send_to_task(
                 .await?
         }
     }
+
     Ok((start, view(client, &task, call.history_length).await?))
 }
 
@@ -263,6 +268,7 @@ fn blocking(client: Arc<Client>, id: Json, start: Start, mut view: TaskView) -> 
         view.updated_at = environment.now();
         Some((sent(&id, &view.show(&output)).into(), true))
     });
+
     let mut response = following::respond(
         &client,
         topic,
@@ -273,6 +279,7 @@ fn blocking(client: Arc<Client>, id: Json, start: Start, mut view: TaskView) -> 
         reply.flat_map(stream::iter),
         cut_short,
     );
+
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -287,13 +294,15 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
         .map(|name| client.conversation(name, "contextId"))
         .transpose()?;
     let filter = TaskFilter {
-        // A conversation's id already implies its client, and the turns are found sooner by that id alone.
+        // A conversation's id already implies its client, and the turns are found sooner by that id
+        // alone.
         client: conversation.is_none().then_some(client.owner.client),
         external_client: client.owner.external_client.clone(),
         status: call.state.and_then(State::status),
         conversation,
         ..TaskFilter::default()
     };
+
     let request = PageRequest {
         limit: call.page_size,
         after: call.after.map(|task| *task.as_bytes()),
@@ -303,6 +312,7 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
         .items
         .iter()
         .partition(|task| client.requester().lists(task) && call.matches(task));
+
     let mut next = page.next.map(TaskId::from_bytes);
     let mut shown = Vec::new();
     let mut bytes = 0;
@@ -318,6 +328,7 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
                 )),
             None => show(client, task, call.history_length).await?,
         };
+
         bytes += whole.bytes();
         shown.push((
             task.updated_at,
@@ -328,6 +339,7 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
             break;
         }
     }
+
     shown.sort_by_key(|(updated_at, _)| std::cmp::Reverse(*updated_at));
     let shown: Vec<Object> = shown.into_iter().map(|(_, task)| task).collect();
     Ok(call.page(&shown, page.total.saturating_sub(others.len() as u64), next))

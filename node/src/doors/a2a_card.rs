@@ -1,4 +1,5 @@
-//! A target's agent card, which needs no credential. With one, it also has the schema of a private target's input.
+//! A target's agent card, which needs no credential. With one, it also has the schema of a private
+//! target's input.
 
 use axum::response::Response;
 use http::Uri;
@@ -42,12 +43,14 @@ pub async fn show(
         (None, Ok(party)) => Box::pin(schema_for(&app, &party, &target)).await?,
         (None, Err(_)) => None,
     };
+
     let base = forwarded::base_url(
         &headers,
         &uri,
         origin.is_proxied,
         app.config.http.tls_certificate.is_some(),
     );
+
     let url = format!("{base}{}/", uri.path().trim_end_matches(CARD_PATH));
     let card = Json::of(&card(&target, &url, agent.as_ref(), schema.as_slice()));
     let tag = format!("\"{:x}\"", fingerprint(&card));
@@ -60,10 +63,12 @@ pub async fn show(
     } else {
         json_response(200, card.bytes())
     };
+
     let modified = agent
         .map(|agent| agent.updated_at)
         .unwrap_or_default()
         .http_date();
+
     // Private, since a shared cache could give one client the address that another has forged.
     let caching = [
         (CACHE_CONTROL, "private, max-age=300".into()),
@@ -75,6 +80,7 @@ pub async fn show(
             .into_iter()
             .filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))),
     );
+
     response
         .headers_mut()
         .append(VARY, HeaderValue::from_static("authorization, x-api-key"));
@@ -90,6 +96,7 @@ async fn schema_for(
     let Ok(sender) = party.sender() else {
         return Ok(None);
     };
+
     match app
         .core
         .conversations
@@ -112,6 +119,7 @@ async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
                 owner: None,
             })
     };
+
     match app.core.agents.get(id).await {
         Err(StoreError::NotFound) => Ok(None),
         found => Ok(Some(found?).filter(is_public)),

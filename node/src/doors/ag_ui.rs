@@ -45,6 +45,7 @@ pub async fn run(
         event_stream::set_headers(response.headers_mut());
         return Ok(response);
     };
+
     let mut encoder = RunEncoder::new(&run, start.task, joined.is_some(), client.respondent());
     encoder.replays = params.replay == Some(true);
     if let Some(task) = joined {
@@ -66,6 +67,7 @@ async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Ent
     {
         return join(client, known.position.task).await.map(Some);
     }
+
     let mut new = run.new_message()?;
     // With answers, a known message is not one to regenerate.
     if run.resumes()
@@ -76,6 +78,7 @@ async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Ent
     {
         new = None;
     }
+
     let says_more = new.as_ref().is_some_and(|new| !new.sent.is_empty());
     if run.has_answers()
         && !(says_more && run.cancels_all())
@@ -87,7 +90,9 @@ async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Ent
         }
         return Ok(Some(answered));
     }
-    // The page's tools have run, so their results belong in the history before the new message stops the turn.
+
+    // The page's tools have run, so their results belong in the history before the new message
+    // stops the turn.
     if says_more
         && run.tool_results().next().is_some()
         && let Some(task) = conversations.current_turn(id).await?
@@ -96,6 +101,7 @@ async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Ent
             .answer_open(task, None, |question| run.tool_answer(question))
             .await?;
     }
+
     let joined = match new {
         None => conversations.current_turn(id).await?,
         Some(new) => match client.send_last(target, &run.thread, new).await? {
@@ -122,6 +128,7 @@ async fn answer(
     else {
         return Ok(None);
     };
+
     // Read first, since a snapshot has to begin with the state from before the answer.
     let task = client.app.core.tasks.queries.get(id).await?;
     let start = client

@@ -41,6 +41,7 @@ pub async fn send(
         Box::pin(client.answer_open(sent.task, None, |question| sent.tool_answer(question)))
             .await?;
     }
+
     let (start, continued) = match action {
         Action::Send(new) => (client.send_last(&target, &name, *new).await?.0, None),
         Action::Continue(sent) => {
@@ -51,6 +52,7 @@ pub async fn send(
                 .find_turn(id, [TurnName::Task(sent.task)])
                 .await?
                 .ok_or_else(unknown_answer)?;
+
             (
                 client
                     .answer_open(sent.task, Some((AI_SDK, &sent.options)), |question| {
@@ -64,7 +66,8 @@ pub async fn send(
     Ok(stream(client, start, continued))
 }
 
-/// An ended turn is sent again too: a client that lost its connection would otherwise keep half an answer.
+/// An ended turn is sent again too: a client that lost its connection would otherwise keep half an
+/// answer.
 pub async fn resume(client: Client, path: Pair<String, String>) -> Result<Response, Refused> {
     let id = conversation(&client, &path)?;
     client.admit_stream()?;
@@ -95,6 +98,7 @@ pub async fn messages(client: Client, path: Pair<String, String>) -> Result<Resp
         Err(refusal) if refusal.code == ErrorCode::NotFound => Vec::new(),
         page => page?.items,
     };
+
     let open: Vec<TaskId> = turns
         .iter()
         .filter(|turn| !turn.status.is_final())
@@ -102,6 +106,7 @@ pub async fn messages(client: Client, path: Pair<String, String>) -> Result<Resp
         .collect();
     let mut turns: Vec<Turn> = turns.into_iter().map(Turn::from).collect();
     Box::pin(client.show_files(turns.iter_mut().collect())).await?;
+
     let messages: Vec<_> = turns.into_iter().flat_map(Turn::into_messages).collect();
     Ok(json_response(
         200,

@@ -105,7 +105,8 @@ impl FromRequestParts<Arc<App>> for Client {
 }
 
 impl Client {
-    /// Decides what this client sees and may answer. Use it instead of the party's, which ignores `external_client`.
+    /// Decides what this client sees and may answer. Use it instead of the party's, which ignores
+    /// `external_client`.
     #[must_use]
     pub fn requester(&self) -> Requester<'_> {
         match (self.party.requester(), &self.owner.external_client) {
@@ -123,7 +124,8 @@ impl Client {
         Object::read(body, self.app.config.limits.json_depth_max)
     }
 
-    /// Reads a target. `forbidden` if the client is an end user whose token does not list that target.
+    /// Reads a target. `forbidden` if the client is an end user whose token does not list that
+    /// target.
     pub fn target(&self, text: &str) -> Result<Target, Refusal> {
         let target = Target::of(text);
         self.party.sender()?.task_for(&target).map(|_| target)
@@ -159,7 +161,9 @@ impl Client {
             .conversations
             .require_target(self.party.sender()?, target)
             .await?;
-        // A backend passes on what its user's page has sent, which must not name another user's file.
+
+        // A backend passes on what its user's page has sent, which must not name another user's
+        // file.
         if self.party.end_user().is_none() {
             for document in [&request.message, &request.options, &request.context]
                 .into_iter()
@@ -173,6 +177,7 @@ impl Client {
                     .await?;
             }
         }
+
         let mut request = target.address(request);
         request
             .external_client
@@ -203,7 +208,8 @@ impl Client {
         }
     }
 
-    /// Sends the last message of a client that posts its whole history. Returns whether the turn is new.
+    /// Sends the last message of a client that posts its whole history. Returns whether the turn is
+    /// new.
     pub async fn send_last(
         &self,
         target: &Target,
@@ -286,6 +292,7 @@ impl Client {
         if answers.is_empty() {
             return Ok(answered);
         }
+
         let mut request = AnswersRequest::new(answers);
         if let Some((protocol, fields)) = options
             && let Some(task) = Some(tasks.queries.get(task).await?).filter(Task::has_message)
@@ -293,12 +300,14 @@ impl Client {
             request.options =
                 protocol.replace_in(TurnInput::of_task(&task).options.as_ref(), fields);
         }
+
         Box::pin(tasks.replies.answer(self.requester(), task, request))
             .await
             .map(|_| answered)
     }
 
-    /// Gives the answers that the client has for the open questions. One that comes second is ignored.
+    /// Gives the answers that the client has for the open questions. One that comes second is
+    /// ignored.
     pub async fn answer_open(
         &self,
         task: TaskId,

@@ -1,4 +1,5 @@
-//! Files at the doors: what a client is shown in place of a reference, and requests that are too large with their files.
+//! Files at the doors: what a client is shown in place of a reference, and requests that are too
+//! large with their files.
 
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
@@ -61,8 +62,8 @@ impl Client {
 
     /// Makes the files of turns, which are oldest first, readable for a page.
     ///
-    /// A page behind a backend may be unable to reach this server. Unless the operator has named a public address, such a
-    /// page gets the newest files that arrived inline as they were sent.
+    /// A page behind a backend may be unable to reach this server. Unless the operator has named a
+    /// public address, such a page gets the newest files that arrived inline as they were sent.
     pub async fn show_files(&self, turns: Vec<&mut Turn>) -> Result<(), Refusal> {
         let config = &self.app.config;
         let reaches_server = self.party.end_user().is_some() || config.http.public_url.is_some();
@@ -71,16 +72,19 @@ impl Client {
         } else {
             config.limits.history_page_bytes_max as u64
         };
+
         for turn in turns.into_iter().rev() {
             for part in turn.file_parts() {
                 Box::pin(self.app.core.files.inline_part(part, &mut room)).await?;
                 self.sign(part);
             }
         }
+
         Ok(())
     }
 
-    /// A request that is too large has its inline files stored as they arrive, and references in their place.
+    /// A request that is too large has its inline files stored as they arrive, and references in
+    /// their place.
     pub async fn read_with_files(&self, body: BodyWithFiles) -> Result<Bytes, Refusal> {
         let body = match body {
             BodyWithFiles::Read(bytes) => return Ok(bytes),
@@ -91,6 +95,7 @@ impl Client {
         if body.size > Some(limit.value.saturating_mul(LIMITS_PER_HISTORY) as u64) {
             return Err(too_large());
         }
+
         // What is kept, and one file both as it is sent and decoded.
         let tenant = self.party.principal().tenant;
         let _memory = self
@@ -99,6 +104,7 @@ impl Client {
             .large_bytes
             .take(tenant, limit.value.saturating_mul(3))
             .await?;
+
         let uploader = Uploader::new(self.party.sender()?, self.owner.external_client.clone());
         let mut frames = body.into_stream();
         let mut extractor = Extractor::default();
@@ -109,6 +115,7 @@ impl Client {
                     extractor.put(&url);
                     continue;
                 };
+
                 drop(url);
                 extractor.put(
                     &Box::pin(
@@ -122,10 +129,12 @@ impl Client {
                     .to_string(),
                 );
             }
+
             if extractor.bytes() > limit.value {
                 return Err(too_large());
             }
         }
+
         Ok(extractor.finish().into())
     }
 }

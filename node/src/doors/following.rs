@@ -139,6 +139,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
                 .followed_bytes
                 .try_take(self.client.party.principal().tenant, bytes);
         }
+
         let fits = bytes <= SMALL_BYTES
             || bytes <= limit.value && self.share.as_mut().is_some_and(|share| share.resize(bytes));
         if fits {
@@ -167,6 +168,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
                 )
             }
         };
+
         for event in batches
             .next()
             .await
@@ -199,6 +201,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
                         let usage = Box::pin(app.core.usage.of_task(&task)).await?;
                         self.follower.encoder.set_usage(&task, &usage.tree);
                     }
+
                     if E::NEEDS_HISTORY
                         && are_replaced(self.follower.output.parts()).contains(&true)
                     {
@@ -206,6 +209,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
                         Box::pin(load_history(&self.client, task, &mut self.follower.encoder))
                             .await?;
                     }
+
                     self.follower
                         .end(&self.client.requester().shown_ending(ending))
                 }
@@ -222,6 +226,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
                 | StreamEvent::Stall { .. } => {}
             }
         }
+
         Ok(())
     }
 
@@ -242,7 +247,8 @@ impl<E: Encoder + Send + 'static> Following<E> {
         respond(&client, topic, KEEP_ALIVE, portions, cut_short)
     }
 
-    /// The output when the task has ended or waits, or else when `deadline` resolves. For an encoder that writes nothing.
+    /// The output when the task has ended or waits, or else when `deadline` resolves. For an
+    /// encoder that writes nothing.
     pub async fn output(
         mut self: Box<Self>,
         deadline: impl Future<Output = ()>,
@@ -255,8 +261,8 @@ impl<E: Encoder + Send + 'static> Following<E> {
         Ok(std::mem::take(&mut self.follower.output))
     }
 
-    /// Like [`Self::output`], for a handler that has sent nothing yet. The wait counts as a stream, and ends with the
-    /// client's credential or the node.
+    /// Like [`Self::output`], for a handler that has sent nothing yet. The wait counts as a stream,
+    /// and ends with the client's credential or the node.
     pub async fn wait(
         self: Box<Self>,
         deadline: impl Future<Output = ()>,
@@ -267,6 +273,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
             app.core
                 .connections
                 .waiting(party.principal(), "task", app.closing.child_token());
+
         tokio::select! {
             output = self.output(deadline) => return output,
             () = waiting.ended().cancelled() => {}
@@ -298,8 +305,8 @@ impl<E> Drop for Following<E> {
     }
 }
 
-/// Sends portions, each with whether it is the last. Clients take a stream that just ends for a success, so one that ends
-/// before its last portion, for whatever reason, ends with `cut_short`.
+/// Sends portions, each with whether it is the last. Clients take a stream that just ends for a
+/// success, so one that ends before its last portion, for whatever reason, ends with `cut_short`.
 pub fn respond(
     client: &Client,
     topic: String,
@@ -313,6 +320,7 @@ pub fn respond(
         noted.store(is_last, Ordering::Relaxed);
         portion
     });
+
     let last = stream::iter(
         Some(Ok(cut_short.into()))
             .into_iter()

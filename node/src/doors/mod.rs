@@ -117,11 +117,13 @@ pub fn with_advice(mut response: Response, refusal: &Refusal) -> Response {
             HeaderValue::from_static("Bearer realm=\"muster\""),
         );
     }
+
     if let Some(wait_ms) = refusal.retry_after_ms {
         headers.insert(
             RETRY_AFTER,
             HeaderValue::from(wait_ms.div_ceil(1_000).max(1)),
         );
     }
+
     response
 }

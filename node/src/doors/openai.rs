@@ -1,4 +1,5 @@
-//! The door for OpenAI's chat completions. Its clients can neither resume nor stop, so closing cancels.
+//! The door for OpenAI's chat completions. Its clients can neither resume nor stop, so closing
+//! cancels.
 
 use std::sync::Arc;
 
@@ -63,11 +64,13 @@ pub async fn complete(
         after_seq,
         client.app.core.environment.now(),
     );
+
     if request.is_streamed {
         return Ok(Following::new(client, start, encoder)
             .cancelling()
             .respond());
     }
+
     drop((permit, body, request));
     let client = Arc::new(client);
     let task = start.task;
@@ -79,6 +82,7 @@ pub async fn complete(
         load_usage(&client, task, &output, &mut encoder).await?;
         Ok::<_, Refusal>(output)
     };
+
     let output = Box::pin(waited).await;
     Ok(match output.map(|output| encoder.whole(output)) {
         Ok(Ok(completion)) => json_response(200, completion.encode()),
@@ -102,8 +106,9 @@ pub async fn load_usage(
     Ok(())
 }
 
-/// The reply for a task that did not complete: a 400 if a provider rejected its request, or else a 500 with `error`.
-/// The task is read again, because the error that an end user sees lacks the provider's status.
+/// The reply for a task that did not complete: a 400 if a provider rejected its request, or else a
+/// 500 with `error`. The task is read again, because the error that an end user sees lacks the
+/// provider's status.
 pub async fn failed(client: &Client, task: TaskId, error: Object) -> Response {
     let ending = client
         .app
@@ -132,7 +137,8 @@ pub fn not_to_repeat(mut failed: Response) -> Response {
     failed
 }
 
-/// Finds or creates the request's task. Also returns the seq up to which earlier replies have the output.
+/// Finds or creates the request's task. Also returns the seq up to which earlier replies have the
+/// output.
 async fn enter(client: &Client, request: &Request) -> Result<(Start, u64), Refusal> {
     let target = client.target(&request.model)?;
     let is_trusted = client.party.end_user().is_none();
@@ -146,6 +152,7 @@ async fn enter(client: &Client, request: &Request) -> Result<(Start, u64), Refus
             answered => return answered,
         }
     }
+
     Ok((
         client
             .send_alone(&target, request.task(is_trusted)?)
@@ -165,6 +172,7 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
              the latest response",
         ));
     }
+
     let is_trusted = client.party.end_user().is_none();
     if request.departs_from(
         &client.app.core.tasks.queries.get(id).await?,
@@ -177,15 +185,18 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
                            results. Also use the same `model` as in the previous request";
             return Err(Refusal::invalid(message).named("messages"));
         }
+
         if !task.status.is_final() {
             client.cancel(id).await?;
         }
+
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
             "these tool results belong to another task. Check that each `tool_call_id` comes from the \
              latest response",
         ));
     }
+
     let answered = client
         .answer(id, answers, Some((OPENAI, &request.options)))
         .await?;

@@ -1,4 +1,5 @@
-//! The door for OpenAI's Responses API. Closing the connection cancels a response, unless it is in the background.
+//! The door for OpenAI's Responses API. Closing the connection cancels a response, unless it is in
+//! the background.
 
 use std::sync::Arc;
 
@@ -61,6 +62,7 @@ pub async fn create(
         }
         .respond());
     }
+
     if request.is_background {
         let output = client.start(&task).await?.output;
         return Ok(json_response(
@@ -68,6 +70,7 @@ pub async fn create(
             whole(&client, head, id, &output).await?.encode(),
         ));
     }
+
     drop((permit, body, request));
     let client = Arc::new(client);
     let waited = async {
@@ -79,6 +82,7 @@ pub async fn create(
         let output = following.cancelling().wait(hung_up.cancelled()).await?;
         whole(&client, head, id, &output).await
     };
+
     Ok(match Box::pin(waited).await {
         Ok(response) => match error_of(&response) {
             None => json_response(200, response.encode()),
@@ -102,22 +106,26 @@ pub async fn retrieve(
         head,
         output,
     } = Box::pin(find(&client, &id)).await?;
+
     if stream != Some(true) {
         return Ok(json_response(
             200,
             whole(&client, head, id, &output).await?.encode(),
         ));
     }
+
     client.admit_stream()?;
     if starting_after.is_some() && task.stream_generation() != 0 {
         return Err(Refusal::new(ErrorCode::StreamRestored).into());
     }
+
     // The turn's folded parts would give other events, under the numbers that the client has.
     if client.has_expired_chunks(&task) {
         let message = "cannot be true, because this response's stream has expired. Retrieve the response \
                        without streaming";
         return Err(Refusal::invalid(message).named("stream").into());
     }
+
     let encoder = ResponseEncoder::new(head, starting_after, client.takes_text_back(true));
     Ok(Following::new(client, from_first_chunk(id), encoder).respond())
 }
@@ -129,6 +137,7 @@ pub async fn cancel(client: Client, Id(text): Id<String>) -> Result<Response, Re
         client.cancel_if_open(&found.task).await?;
         found = Box::pin(find(&client, &text)).await?;
     }
+
     Ok(json_response(
         200,
         whole(&client, found.head, found.id, &found.output)
@@ -166,7 +175,8 @@ impl Client {
             .is_some_and(|at| self.app.core.environment.now().ms_since(at) >= kept_ms)
     }
 
-    /// Only a turn keeps its output beyond its chunks. Another task's response would then seem to have been empty.
+    /// Only a turn keeps its output beyond its chunks. Another task's response would then seem to
+    /// have been empty.
     async fn task_with_output(&self, id: TaskId) -> Result<Task, Refusal> {
         let task = self.task(id).await?;
         if task.turn_of().is_none() && self.has_expired_chunks(&task) {
@@ -183,6 +193,7 @@ impl Client {
         let Some(mut references) = References::find(&body)? else {
             return Ok(body);
         };
+
         while let Some((id, not_found)) = references.next_task() {
             let task = match self.task_with_output(id).await {
                 Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(not_found),
@@ -195,6 +206,7 @@ impl Client {
                 return Err(limit.refusal(ErrorCode::PayloadTooLarge));
             }
         }
+
         Ok(body.with("input", &references.into_input()))
     }
 
@@ -205,7 +217,8 @@ impl Client {
         }
     }
 
-    /// Gives each part that names a stored file that file's type and name. A task refuses the files that are passed over.
+    /// Gives each part that names a stored file that file's type and name. A task refuses the files
+    /// that are passed over.
     async fn describe_files(&self, request: &mut Request) -> Result<(), Refusal> {
         for (id, part) in request
             .named_files()
@@ -223,11 +236,13 @@ impl Client {
                 Err(refusal) if refusal.code == ErrorCode::NotFound => continue,
                 file => file?,
             };
+
             part.set("media_type", &file.media_type);
             if part.get("name").is_none() && !file.name.is_empty() {
                 part.set("name", &file.name);
             }
         }
+
         Ok(())
     }
 
@@ -296,6 +311,7 @@ async fn enter(client: &Client, request: &Request) -> Result<ResponseId, Refusal
     if request.is_streamed || !request.is_background {
         client.admit_stream()?;
     }
+
     if let Some(previous) = request.previous {
         let task = client.task_with_output(previous.task).await;
         let task = task.map_err(|refusal| {
@@ -307,9 +323,11 @@ async fn enter(client: &Client, request: &Request) -> Result<ResponseId, Refusal
         })?;
         return Box::pin(follow(client, &target, request, task)).await;
     }
+
     let Some(name) = &request.conversation else {
         return Box::pin(with_history(client, &target, request)).await;
     };
+
     match client
         .app
         .core
@@ -343,6 +361,7 @@ async fn with_history(
                 abandoned = Some(task.clone()).filter(|task| task.questions().next().is_some());
                 return Ok(None);
             };
+
             client
                 .answer(
                     id,
@@ -352,19 +371,23 @@ async fn with_history(
                 .await?;
             Ok::<_, Refusal>(continuation.response)
         };
+
         match Box::pin(answered).await {
             Ok(Some(response)) => return Ok(response),
             Err(refusal) if !is_too_late(&refusal) && refusal.code != ErrorCode::NotFound => {
                 return Err(refusal);
             }
-            // A new task goes on from the request's history, if that ends in a way that this client may send.
+            // A new task goes on from the request's history, if that ends in a way that this client
+            // may send.
             _ => {}
         }
     }
+
     let turn = request.first_turn(client.is_trusted())?;
     if let Some(task) = abandoned {
         client.cancel_if_open(&task).await?;
     }
+
     let start = match request.begins_conversation() {
         true => client.send_first(target, turn).await?,
         false => Box::pin(client.send_alone(target, turn)).await?,
@@ -385,6 +408,7 @@ async fn follow(
     } else {
         Output::default()
     };
+
     let Continuation { answers, response } = request.after(&task, output.parts())?;
     if let Some(response) = response {
         let options = request.options_for_answers(
@@ -396,6 +420,7 @@ async fn follow(
             .await?;
         return Ok(response);
     }
+
     let name = name_of(client, &task).await?;
     // The results are stored for the history, and the new message takes over.
     let has_answered =
@@ -406,6 +431,7 @@ async fn follow(
             client.send_first(target, turn).await?.task,
         ));
     };
+
     let mut turn = request.later_turn(is_trusted, None);
     turn.previous_task_id = request.previous.map(|previous| Some(previous.task));
     turn.if_busy = has_answered.then_some(IfBusy::Interrupt);
@@ -419,6 +445,7 @@ async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal
     let Some(id) = task.turn_of() else {
         return Ok(None);
     };
+
     let name = client.app.core.conversations.get(id).await?.name;
     // A backend may read its users' tasks, but the name alone would mean a conversation of its own.
     if client.owner.conversation(&name)? != id {
@@ -426,15 +453,18 @@ async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal
          `external_client` as in the original request";
         return Err(Refusal::invalid(message).named("previous_response_id"));
     }
+
     Ok(Some(name))
 }
 
-/// A task outside a conversation as the history of a new one. It is cancelled if it waits, as a turn would be.
+/// A task outside a conversation as the history of a new one. It is cancelled if it waits, as a
+/// turn would be.
 async fn ended_turn(client: &Client, mut task: Task) -> Result<Turn, Refusal> {
     if task.questions().next().is_some() {
         client.cancel_if_open(&task).await?;
         task = client.task(task.id).await?;
     }
+
     if !task.status.is_final() {
         return Err(Refusal::field(
             ErrorCode::ConversationBusy,
@@ -442,12 +472,14 @@ async fn ended_turn(client: &Client, mut task: Task) -> Result<Turn, Refusal> {
             "this id refers to a response that is still in progress. Wait for that response to finish, then retry",
         ));
     }
+
     let parts = client.start(&task).await?.output.parts().to_vec();
     // This goes to the worker and not to a page, so a backend's system messages stay.
     let task = client
         .party
         .requester()
         .shown_task(client.app.core.tasks.queries.get(task.id).await?);
+
     Ok(Turn {
         parts,
         ..Turn::of(&task)

@@ -1,8 +1,9 @@
 //! The event loops that run all WebSocket connections: one task and one epoll per core.
 //!
-//! A task and a registration with tokio would take 640 bytes of each idle connection, and a task switch for each read.
-//! Here a connection is an entry of a slab, and one round serves all that are ready. Writes need no loop: whoever has a
-//! frame sends it, and wakes the loop only for what the kernel did not take.
+//! A task and a registration with tokio would take 640 bytes of each idle connection, and a task
+//! switch for each read. Here a connection is an entry of a slab, and one round serves all that are
+//! ready. Writes need no loop: whoever has a frame sends it, and wakes the loop only for what the
+//! kernel did not take.
 
 mod readiness;
 
@@ -90,6 +91,7 @@ impl Loops {
             );
             Ok(inbox)
         };
+
         Ok(Self {
             inboxes: (0..count).map(start).collect::<io::Result<_>>()?,
             next: AtomicUsize::new(0),
@@ -111,7 +113,8 @@ impl Drop for Loops {
     }
 }
 
-/// A connection's waker. One that outlives its connection gives the key's next holder a needless poll.
+/// A connection's waker. One that outlives its connection gives the key's next holder a needless
+/// poll.
 struct ConnectionWaker {
     inbox: Arc<Inbox>,
     key: u32,
@@ -159,11 +162,14 @@ impl Loop {
             if !next.await {
                 return;
             }
+
             if !has_slept {
                 // A busy loop shares its thread with the actors that it has woken.
                 tokio::task::yield_now().await;
             }
-            // Handlers that run inline would otherwise use up the task's budget, and each get an actor to wait in.
+
+            // Handlers that run inline would otherwise use up the task's budget, and each get an
+            // actor to wait in.
             tokio::task::unconstrained(async { self.round() }).await;
         }
     }
@@ -197,6 +203,7 @@ impl Loop {
                 .into_iter()
                 .filter_map(|connection| self.insert(connection)),
         );
+
         for key in due.drain(..) {
             self.poll_connection(key);
         }
@@ -217,6 +224,7 @@ impl Loop {
                 due.push(key);
             }
         });
+
         self.wakeups
             .connection_by_kernel
             .inc_by((due.len() - before) as u64);
@@ -229,6 +237,7 @@ impl Loop {
             end(connection);
             return None;
         }
+
         // Descriptors are fewer than 2^31.
         let short_key = u32::try_from(key).unwrap_or(u32::MAX);
         let wakeup = Arc::new(ConnectionWaker {
@@ -243,6 +252,7 @@ impl Loop {
         let Some(Entry { connection, wakeup }) = self.entries.get_mut(key) else {
             return;
         };
+
         wakeup.is_due.store(false, Ordering::SeqCst);
         let waker = Waker::from(wakeup.clone());
         let poll = || {
@@ -255,15 +265,18 @@ impl Loop {
             Ok(Poll::Ready(())) => {}
             Err(_panicked) => tracing::error!("a WebSocket connection crashed"),
         }
+
         let Entry { connection, wakeup } = self.entries.remove(key);
         wakeup.is_due.store(true, Ordering::Relaxed);
+
         // The descriptor stays open until the last writer has let go of the sink.
         self.readiness.forget(connection.tcp().as_raw_fd());
         end(connection);
     }
 }
 
-/// Drops a connection, which runs its protocol's cleanup. A panic there must not reach the other connections.
+/// Drops a connection, which runs its protocol's cleanup. A panic there must not reach the other
+/// connections.
 fn end(connection: Box<dyn Driven>) {
     if catch_unwind(AssertUnwindSafe(|| drop(connection))).is_err() {
         tracing::error!("a WebSocket connection crashed while closing");
@@ -322,6 +335,7 @@ mod tests {
                 listener.accept().await.unwrap().0.into_std().unwrap(),
             )));
         }
+
         let mut crashing = clients.remove(0);
         crashing.write_all(b"!").await.unwrap();
         assert_eq!(crashing.read(&mut [0]).await.unwrap(), 0);
@@ -329,6 +343,7 @@ mod tests {
             // Without yielding, so that all are ready before the loop's next round.
             socket2::SockRef::from(client).send(b"x").unwrap();
         }
+
         for client in &mut clients {
             assert_eq!(client.read_u8().await.unwrap(), b'x');
         }
@@ -346,10 +361,12 @@ mod tests {
                 loops.add(Box::new(Echo(
                     listener.accept().await.unwrap().0.into_std().unwrap(),
                 )));
+
                 for _ in 0..24 {
                     client.write_all(b"x").await.unwrap();
                     assert_eq!(client.read_u8().await.unwrap(), b'x');
                 }
+
                 client.write_all(b"!").await.unwrap();
                 assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
             }

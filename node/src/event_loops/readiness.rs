@@ -1,7 +1,7 @@
 //! Finds which of a loop's connections are ready.
 //!
-//! Connections wait in the loop's own epoll, which costs no memory in the process. Tokio watches that epoll, so a wake-up
-//! passes through both.
+//! Connections wait in the loop's own epoll, which costs no memory in the process. Tokio watches
+//! that epoll, so a wake-up passes through both.
 
 #![allow(
     deprecated,
@@ -72,13 +72,15 @@ impl Readiness {
             .epoll
             .try_io_mut(tokio::io::Interest::READABLE, |epoll| {
                 epoll.poll(&mut self.events, Some(Duration::ZERO))?;
-                // A list that is not full held all there was, so the loop may sleep without asking again.
+                // A list that is not full held all there was, so the loop may sleep without asking
+                // again.
                 if self.events.iter().count() < EVENTS_MAX {
                     Err(io::ErrorKind::WouldBlock.into())
                 } else {
                     Ok(())
                 }
             });
+
         self.events
             .iter()
             .for_each(|event| report(event.token().0, change(event)));
@@ -121,6 +123,7 @@ mod tests {
                 readiness.watch(key, ours.as_raw_fd()).unwrap();
                 (ours, peer)
             };
+
             let pairs = (0..count).map(pair).collect();
             let mut watched = Self { readiness, pairs };
             watched.settle().await;

@@ -1,5 +1,6 @@
-//! Keeps the cookies of hosted code with its owner's classes. All classes and the console share one origin, so a cookie
-//! for `/` would reach other owners' code, and large ones would make the node refuse that browser everywhere.
+//! Keeps the cookies of hosted code with its owner's classes. All classes and the console share one
+//! origin, so a cookie for `/` would reach other owners' code, and large ones would make the node
+//! refuse that browser everywhere.
 
 use std::borrow::Cow;
 
@@ -43,12 +44,14 @@ pub struct Jar<'a> {
     pub classes: &'a [SmolStr],
     /// The cookies that the request brought.
     pub sent: Vec<&'a str>,
-    /// The bound on a class's cookies together. One response may set 7/4 of it, which Node's clients still read.
+    /// The bound on a class's cookies together. One response may set 7/4 of it, which Node's
+    /// clients still read.
     pub bytes_max: usize,
 }
 
 impl Jar<'_> {
-    /// Rewrites `Set-Cookie` headers. A cookie for a path above the classes is set once for each class of the owner.
+    /// Rewrites `Set-Cookie` headers. A cookie for a path above the classes is set once for each
+    /// class of the owner.
     #[must_use]
     pub fn confine(&self, headers: &[String]) -> Vec<String> {
         let mut held: Vec<String> = self.sent.iter().map(|pair| (*pair).to_owned()).collect();
@@ -62,6 +65,7 @@ impl Jar<'_> {
             if !is_removal && others.map(String::len).sum::<usize>() + pair.len() > self.bytes_max {
                 continue;
             }
+
             held.retain(|known| name_of(known) != name_of(pair));
             held.push(pair.to_owned());
             match path {
@@ -80,6 +84,7 @@ impl Jar<'_> {
                 Some(path) => own.extend(self.owns(path).then(|| format!("{cookie}; Path={path}"))),
             }
         }
+
         let mut bytes = 0;
         let fits = |header: &String| {
             bytes += header.len() + "set-cookie: ".len();
@@ -108,6 +113,7 @@ fn is_removal(cookie: &str) -> bool {
             .last()
             .map(|(_, value)| value.trim())
     };
+
     match last("max-age") {
         Some(age) => age == "0",
         None => last("expires")
@@ -115,7 +121,8 @@ fn is_removal(cookie: &str) -> bool {
     }
 }
 
-/// Splits the path off a `Set-Cookie` header. As in browsers, the last one counts, and only if it is absolute.
+/// Splits the path off a `Set-Cookie` header. As in browsers, the last one counts, and only if it
+/// is absolute.
 fn without_path(header: &str) -> (String, Option<&str>) {
     let mut parts = header.split(';').map(str::trim);
     let pair = parts.next().unwrap_or_default();
@@ -133,6 +140,7 @@ fn without_path(header: &str) -> (String, Option<&str>) {
             cookie.extend(["; ", attribute]);
         }
     }
+
     (cookie, path)
 }
 
@@ -158,6 +166,7 @@ mod tests {
             "a=1; HttpOnly; Path=/agents/bank",
             "a=1; HttpOnly; Path=/agents/login",
         ];
+
         for wide in [
             "a=1; Path=/; HttpOnly",
             "a=1;HttpOnly; path = /agents",
@@ -165,6 +174,7 @@ mod tests {
         ] {
             assert_eq!(confine(&[], &[wide]), both, "{wide}");
         }
+
         assert_eq!(
             confine(&[], &["a=1; Path=/agents/login/x", "b=2; Path=/; Path=x"]),
             ["a=1; Path=/agents/login/x", "b=2"]
@@ -180,6 +190,7 @@ mod tests {
             )
             .is_empty()
         );
+
         assert_eq!(
             confine(&[], &["__Host-a=1; Secure; Path=/"])[0],
             "__Secure-Host-a=1; Secure; Path=/agents/bank"

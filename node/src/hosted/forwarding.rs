@@ -1,5 +1,5 @@
-//! Filters requests before hosted code sees them. All classes share this server's origin but their owners are
-//! untrusted, so the server's own credentials and cookies are removed.
+//! Filters requests before hosted code sees them. All classes share this server's origin but their
+//! owners are untrusted, so the server's own credentials and cookies are removed.
 
 use std::borrow::Cow;
 
@@ -72,9 +72,11 @@ pub fn headers(app: &App, headers: &HeaderMap) -> Headers {
                 .map(as_set);
             value = others.collect::<Vec<_>>().join("; ");
         }
+
         if !(reveals(app, &value) || name == COOKIE && value.is_empty()) {
             forwarded.push((name.as_str().to_owned(), value));
         }
     }
+
     forwarded
 }

@@ -32,6 +32,7 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) 
         Ok(identity) => identity,
         Err(refusal) => return not_let_in(refused(&refusal)),
     };
+
     let hosted = app.hosted.clone();
     let place = match app.place_socket(identity.principal.credential) {
         Ok(place) => place,
@@ -46,6 +47,7 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) 
             HeaderValue::from_static(SUBPROTOCOL),
         );
     }
+
     response
 }
 
@@ -65,6 +67,7 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
             "to run hosted agents, use an agent key that has the scopes `connect` and `write`",
         )
     })?;
+
     if agent.owner.is_none()
         && !is_local(from, headers)
         && app.config.agents.hosts != WhoHosts::Everybody
@@ -74,6 +77,7 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
                    `agents.hosts` to `everybody`";
         return Err(Refusal::saying(ErrorCode::Forbidden, why));
     }
+
     Ok(Identity {
         principal,
         agent: agent.id,

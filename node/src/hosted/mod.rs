@@ -65,8 +65,8 @@ pub fn serves(path: &str) -> bool {
     path.starts_with(PREFIX)
 }
 
-/// Parses the instance key from a path. Names are percent-decoded, because clients compare the name that the server
-/// reports with the one they were configured with.
+/// Parses the instance key from a path. Names are percent-decoded, because clients compare the name
+/// that the server reports with the one they were configured with.
 fn key_of(path: &str) -> Option<Key> {
     let mut parts = path.strip_prefix(PREFIX)?.split('/');
     // Clients do not escape a literal %, so a name that does not decode to UTF-8 is used verbatim.
@@ -77,6 +77,7 @@ fn key_of(path: &str) -> Option<Key> {
                 .unwrap_or(part.into())
         })
     };
+
     Some(Key {
         class: names::class(&next()?)?,
         name: names::instance(&next()?)?,
@@ -92,6 +93,7 @@ pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Res
         );
         return text(StatusCode::NOT_FOUND, rules);
     };
+
     // Some clients offer to upgrade any request, to HTTP/2.
     if request
         .headers()
@@ -137,6 +139,7 @@ async fn admit(
         .await
         .map_err(Refusal::from)?
         .ok_or(Denial::UnknownClass)?;
+
     let secret = forwarding::secret(head);
     let access = hosted.offers.access(&class);
     if access != Access::Anyone {
@@ -148,13 +151,16 @@ async fn admit(
             if access == Access::Owner {
                 return Err(Denial::NotOwner);
             }
-            // Anybody may be able to register an agent, and the class's own guard runs only in a started instance.
+            // Anybody may be able to register an agent, and the class's own guard runs only in a
+            // started instance.
             if app.is_limited(from) && hosted.is_new(key).await {
                 app.may_name_instance(from)?;
             }
         }
+
         return Ok(Some(caller.principal));
     }
+
     if app.is_limited(from) && hosted.is_new(key).await {
         // The owner's backend makes an instance for each of its users, from one address.
         let caller = match secret.filter(|secret| secret.has_muster_format()) {
@@ -165,6 +171,7 @@ async fn admit(
             app.may_name_instance(from)?;
         }
     }
+
     Ok(None)
 }
 
@@ -208,6 +215,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
             "the `capnweb` transport is not supported. Remove the `transport` option from the client",
         ));
     }
+
     if let ["sub", _, _, ..] = head.uri.path().split('/').skip(4).collect::<Vec<_>>()[..]
         && !is_raw()
     {
@@ -215,12 +223,14 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
             "this hosted agent does not support sub-agents. Connect without `/sub/...` in the URL",
         ));
     }
+
     let mut credential = None;
     if let Some(principal) = admit(app, head, &key, from).await? {
         principal.require(Scope::Connect)?;
         let place = app.place_socket(principal.credential)?;
         credential = Some((principal, place));
     }
+
     let id = parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
     let id = id.unwrap_or_else(|| hex(&app.core.environment.random::<12>()).into());
     let profile = Profile {
@@ -231,6 +241,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         protocol: true,
         ..Profile::default()
     };
+
     Ok(NewClient {
         key,
         profile,
@@ -252,8 +263,9 @@ async fn connect(
         Err(response) => return *response,
     };
     let (head, body) = request.into_parts();
-    // Clients retry a failed handshake forever, which suits an expired session. A close code of 4000 or above stops the
-    // retries.
+
+    // Clients retry a failed handshake forever, which suits an expired session. A close code of
+    // 4000 or above stops the retries.
     let newcomer = match newcomer(app, &head, key, from).await {
         Ok(newcomer) => Ok(newcomer),
         Err(Denial::Refused(refusal)) => return refused(app, refusal),
@@ -265,6 +277,7 @@ async fn connect(
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),
         Err(Denial::Unsupported(why)) => Err((CloseCode::Unsupported, why)),
     };
+
     let app = app.clone();
     let mut request = Request::from_parts(head, body);
     let mut response = match newcomer {
@@ -275,6 +288,7 @@ async fn connect(
             RejectedSocket::new(sink, code, why)
         }),
     };
+
     // Browsers fail the handshake unless one of the offered subprotocols is selected.
     let offered = request
         .headers()

@@ -48,7 +48,8 @@ const RESERVED_HEADERS: [&str; 11] = [
     "x-accel-redirect",
 ];
 
-/// Marks a response for which hosted code may have run, so a load balancer must not be asked to retry.
+/// Marks a response for which hosted code may have run, so a load balancer must not be asked to
+/// retry.
 #[derive(Clone, Copy)]
 pub struct MayHaveRun;
 
@@ -61,6 +62,7 @@ pub async fn serve(
     let (head, body) = request.into_parts();
     let has_body = !body.is_end_stream();
     let from = client_address(peer.address, &head.headers, &app.trusted_proxies);
+
     // Before the body, so that nobody takes memory without being let in.
     let response = match authorize(app, &head, key, from).await {
         Ok(principal) => match ask(app, &head, body, peer, key, (principal, from)).await {
@@ -72,6 +74,7 @@ pub async fn serve(
             denied(app, key, denial)
         }
     };
+
     if has_body {
         incoming::closing(response)
     } else {
@@ -128,10 +131,12 @@ async fn ask(
             format!("a request body for a hosted agent must be at most {most} bytes"),
         )
     };
+
     if body.size_hint().lower() > most as u64 {
         incoming::abandon(body);
         return Err(too_large());
     }
+
     let tenant = principal
         .as_ref()
         .map_or(Tenant::Anonymous(limit_key(from)), |principal| {
@@ -141,6 +146,7 @@ async fn ask(
     if body.len() > most {
         return Err(too_large());
     }
+
     let asked = event::Request {
         method: head.method.as_str().into(),
         url: forwarding::url(app, head),
@@ -149,6 +155,7 @@ async fn ask(
         caller: principal.as_ref().map(caller),
         level: None,
     };
+
     drop(body);
     let lifetime = principal.map(|principal| app.core.connections.working(&principal, "hosted"));
     let asked = app
@@ -209,6 +216,7 @@ async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut answer: Head
     if cookies.is_empty() {
         return answer;
     }
+
     let of_owner = async {
         app.hosted
             .classes
@@ -222,6 +230,7 @@ async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut answer: Head
         .get_all(COOKIE)
         .iter()
         .filter_map(|header| header.to_str().ok());
+
     let jar = Jar {
         class: request.uri.path().split('/').nth(2).unwrap_or_default(),
         classes: &classes,
@@ -248,10 +257,12 @@ fn streamed(head: Head, answering: Answering, lifetime: Option<Lifetime>) -> Res
             _ => Err("the agent's response ended unexpectedly"),
         }
     });
+
     let mut response = Response::new(Body::from_stream(parts));
     *response.status_mut() = StatusCode::from_u16(head.status).unwrap_or_default();
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, SANDBOX);
+
     // nginx would otherwise buffer the stream.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     for (name, value) in head.headers.into_iter().take(HEADERS_MAX) {
@@ -261,11 +272,13 @@ fn streamed(head: Head, answering: Answering, lifetime: Option<Lifetime>) -> Res
         if RESERVED_HEADERS.contains(&name.as_str()) {
             continue;
         }
+
         // One byte per character where possible, as in the Fetch API.
         let bytes: Result<Vec<u8>, _> = value.chars().map(u8::try_from).collect();
         if let Ok(value) = HeaderValue::try_from(bytes.unwrap_or_else(|_| value.into_bytes())) {
             headers.append(name, value);
         }
     }
+
     response
 }

@@ -114,6 +114,7 @@ impl Answer {
             cursor: page.next.map(crate::http::answer::write_cursor),
             has_more: page.next.is_some(),
         };
+
         Ok(Self {
             status: StatusCode::OK,
             content: Ok(Content {
@@ -215,6 +216,7 @@ impl Answer {
         if self.ignored.is_empty() {
             return;
         }
+
         let filters = ListFilters::of(sent.uri(), |name| {
             self.ignored.iter().any(|ignored| ignored == name) && is_field(name)
         });
@@ -226,6 +228,7 @@ impl Answer {
         else {
             return;
         };
+
         let listed = records.len() as u64;
         records.retain(|record| filters.matches(record));
         if let Some(pagination) = content
@@ -235,6 +238,7 @@ impl Answer {
         {
             pagination.total_count = records.len() as u64;
         }
+
         content.data = Json::of(&records);
         self.ignored.retain(|name| !filters.has(name));
     }
@@ -252,6 +256,7 @@ impl Answer {
             #[serde(skip_serializing_if = "<[String]>::is_empty")]
             ignored: &'a [String],
         }
+
         #[derive(Serialize)]
         struct Problem<'a> {
             code: &'static str,
@@ -260,6 +265,7 @@ impl Answer {
             field: Option<&'a str>,
             details: Json,
         }
+
         let retry_after_ms = self
             .content
             .as_ref()
@@ -276,12 +282,14 @@ impl Answer {
             revision,
             ignored: &self.ignored,
         };
+
         let problem = self.content.as_ref().err().map(|refusal| Problem {
             code: refusal.code.rest_code(),
             message: refusal.sentence(),
             field: refusal.field.as_deref(),
             details: refusal.response(),
         });
+
         // Put together here, because serde would parse the data once more to pass it on.
         let data = content.map_or(&null, |content| &content.data).as_bytes();
         let mut body = Vec::with_capacity(data.len() + 128);
@@ -289,9 +297,11 @@ impl Answer {
         body.extend_from_slice(data);
         push_field(&mut body, "meta", &meta);
         push_field(&mut body, "errors", problem.as_slice());
+
         for (name, value) in content.into_iter().flat_map(|content| &content.beside) {
             push_field(&mut body, name, value);
         }
+
         body.push(b'}');
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.status;
@@ -302,12 +312,14 @@ impl Answer {
                 .headers_mut()
                 .extend(unsatisfied_range(refusal).map(|range| (CONTENT_RANGE, range)));
         }
+
         if let Some(secret) = content.and_then(|content| content.secret) {
             response.extensions_mut().insert(secret);
             response
                 .headers_mut()
                 .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
+
         if let Some(deprecation) = self
             .content
             .as_ref()
@@ -323,6 +335,7 @@ impl Answer {
                 }
             }
         }
+
         response.headers_mut().insert(
             CONTENT_TYPE,
             HeaderValue::from_static("application/json; charset=utf-8"),
@@ -333,6 +346,7 @@ impl Answer {
                 HeaderValue::from(wait_ms.div_ceil(1_000).max(1)),
             );
         }
+
         response
     }
 }

@@ -1,5 +1,5 @@
-//! Normalizes request bodies before handlers see them: decompresses gzip and deflate within the usual size limit, and
-//! transcodes to UTF-8.
+//! Normalizes request bodies before handlers see them: decompresses gzip and deflate within the
+//! usual size limit, and transcodes to UTF-8.
 
 use std::borrow::Cow;
 use std::io::Read;
@@ -49,13 +49,14 @@ fn content_type(headers: &HeaderMap) -> Option<&str> {
         .and_then(|value| value.to_str().ok())
 }
 
-/// Whether a body is uncompressed despite its `Content-Encoding`. Clients put charsets and media types there, and
-/// proxies decompress without removing it.
+/// Whether a body is uncompressed despite its `Content-Encoding`. Clients put charsets and media
+/// types there, and proxies decompress without removing it.
 fn is_plain(packing: &str, body: &[u8], content_type: Option<&str>) -> bool {
     let text = in_utf8(body, content_type);
     let Ok(text) = std::str::from_utf8(&text) else {
         return false;
     };
+
     if KNOWN_PACKINGS
         .iter()
         .any(|known| packing.eq_ignore_ascii_case(known))
@@ -80,14 +81,15 @@ fn packings(headers: &HeaderMap) -> Vec<&str> {
 /// Decompresses a body, transcodes it to UTF-8 and updates the headers.
 ///
 /// # Errors
-/// `unsupported_media_type` for an unsupported encoding, `malformed_request` for corrupt data, and `payload_too_large`
-/// if the result exceeds `bytes_max`.
+/// `unsupported_media_type` for an unsupported encoding, `malformed_request` for corrupt data, and
+/// `payload_too_large` if the result exceeds `bytes_max`.
 pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
     if body.is_empty() {
         // An empty body is not compressed, whatever its headers say.
         headers.remove(CONTENT_ENCODING);
         return Ok(body);
     }
+
     let packings = packings(headers);
     let layers = packings.len();
     for packing in packings.into_iter().rev() {
@@ -99,9 +101,11 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
         }
         body = unpack(packing, &body, bytes_max)?.into();
     }
+
     if headers.remove(CONTENT_ENCODING).is_some() {
         headers.remove(CONTENT_LENGTH);
     }
+
     let content_type = content_type(headers);
     let text = match in_utf8(&body, content_type) {
         Cow::Borrowed(text) => body.slice_ref(text),
@@ -110,6 +114,7 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
     if text.len() > bytes_max {
         return Err(ErrorCode::PayloadTooLarge.into());
     }
+
     if is_json_by_another_name(content_type) {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
@@ -128,6 +133,7 @@ fn unpack(packing: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refus
     if is("gzip") || is("x-gzip") {
         return read_within(MultiGzDecoder::new(body), packing, bytes_max);
     }
+
     if is("deflate") {
         // The standard requires a zlib header, but some clients send raw deflate.
         let has_frame = matches!(body, [first, second, ..]
@@ -138,6 +144,7 @@ fn unpack(packing: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refus
             read_within(DeflateDecoder::new(body), packing, bytes_max)
         };
     }
+
     let known = KNOWN_PACKINGS.into_iter().find(|name| is(name));
     Err(unread_packing(
         &known.map_or("in an unsupported encoding".to_owned(), |name| {
@@ -153,6 +160,7 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
     if text.len() > bytes_max {
         return Err(ErrorCode::PayloadTooLarge.into());
     }
+
     read.map_err(|_| {
         let packing = packing.to_ascii_lowercase();
         let message = format!(
@@ -163,7 +171,8 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
     Ok(text)
 }
 
-/// Transcodes to UTF-8 and strips any byte-order mark. Text in an unknown encoding is left unchanged.
+/// Transcodes to UTF-8 and strips any byte-order mark. Text in an unknown encoding is left
+/// unchanged.
 pub fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
     if let Some((encoding, mark)) = Encoding::for_bom(body) {
         return decoded(encoding, &body[mark..]);
@@ -239,6 +248,7 @@ mod tests {
                 headers.insert(name, value.parse().unwrap());
             }
         }
+
         let body =
             plain(&mut headers, body.into().into(), 1_000).map_err(|refusal| refusal.code)?;
         assert!(!headers.contains_key(CONTENT_ENCODING));
@@ -268,6 +278,7 @@ mod tests {
         let zlib = zlib.finish().unwrap();
         let deflate = deflate.finish().unwrap();
         let twice = self::gzip(&gzip);
+
         for (encoding, body) in [
             ("gzip", gzip.clone()),
             ("GZip", gzip.clone()),
@@ -281,6 +292,7 @@ mod tests {
         ] {
             assert_eq!(read(encoding, "", body).unwrap().0, TEXT, "{encoding}");
         }
+
         assert_eq!(
             read("gzip", "", "no JSON"),
             Err(ErrorCode::MalformedRequest)
@@ -290,6 +302,7 @@ mod tests {
             Err(ErrorCode::MalformedRequest),
             "cut off"
         );
+
         for encoding in ["br", "zstd", "rot13", "gzip, gzip, gzip"] {
             assert_eq!(
                 read(encoding, "", gzip.clone()),
@@ -297,6 +310,7 @@ mod tests {
                 "{encoding}"
             );
         }
+
         assert_eq!(read("gzip", "", "").unwrap().0, "", "no body is not packed");
     }
 
@@ -322,6 +336,7 @@ mod tests {
                     "{said}: it takes no place of those that are unpacked"
                 );
             }
+
             let lines = format!("{TEXT}\n{TEXT}\n");
             assert_eq!(
                 read(said, "application/x-ndjson", &*lines).unwrap().0,
@@ -329,11 +344,13 @@ mod tests {
                 "{said}"
             );
         }
+
         assert_eq!(
             read("none", "", "{\"a\":").unwrap().0,
             "{\"a\":",
             "whoever reads it says what is wrong"
         );
+
         for said in ["none", "gzip"] {
             let headers = [(CONTENT_ENCODING, HeaderValue::from_static(said))]
                 .into_iter()
@@ -352,6 +369,7 @@ mod tests {
             read("gzip", "", gzip(&[b' '; 1_001])),
             Err(ErrorCode::PayloadTooLarge)
         );
+
         let mut lies = gzip(&vec![b' '; 1_000_000]);
         let at = lies.len() - 4;
         lies[at..].copy_from_slice(&1_u32.to_le_bytes());
@@ -375,6 +393,7 @@ mod tests {
                 })
                 .collect()
         };
+
         for (body, what) in [
             (
                 [b"\xEF\xBB\xBF", TEXT.as_bytes()].concat(),
@@ -387,6 +406,7 @@ mod tests {
         ] {
             assert_eq!(read("", "", body).unwrap().0, TEXT, "{what}");
         }
+
         let latin = b"{\"name\":\"Gr\xFC\xDFe\"}";
         for charset in [
             "charset=ISO-8859-1",
@@ -398,12 +418,14 @@ mod tests {
                 .0;
             assert_eq!(read, "{\"name\":\"Grüße\"}", "{charset}");
         }
+
         assert_eq!(
             read("", "application/json; charset=utf-8", latin)
                 .unwrap()
                 .0,
             "not UTF-8"
         );
+
         let said_wrong = read("", "application/json; charset=latin1", TEXT)
             .unwrap()
             .0;
@@ -424,6 +446,7 @@ mod tests {
                 "{sent}"
             );
         }
+
         for sent in [
             "text/plain",
             "application/x-www-form-urlencoded",

@@ -31,7 +31,8 @@ pub fn preflight(asked: &HeaderMap, status: StatusCode, methods: HeaderValue) ->
 /// Headers that scripts of another origin may read.
 const EXPOSED: &str = "accept-ranges, content-disposition, content-range, etag, idempotency-replayed, mcp-session-id, mcp-protocol-version, retry-after, x-ratelimit-limit, x-ratelimit-remaining, x-request-id, x-should-retry";
 
-/// Lets scripts of allowed origins read the answer. No credential is ambient, so all origins may by default.
+/// Lets scripts of allowed origins read the answer. No credential is ambient, so all origins may by
+/// default.
 pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let Some(origin) = origin else { return };
     match policy {
@@ -49,6 +50,7 @@ pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
         }
     }
+
     headers.append(
         ACCESS_CONTROL_EXPOSE_HEADERS,
         HeaderValue::from_static(EXPOSED),

@@ -6,7 +6,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::app::App;
 
-/// The secret in a request's headers. An empty value, as sent by scripts with an unset variable, counts as absent.
+/// The secret in a request's headers. An empty value, as sent by scripts with an unset variable,
+/// counts as absent.
 #[must_use]
 pub fn presented_secret(headers: &HeaderMap) -> Option<Secret> {
     own_secret(headers).or_else(|| borrowed_secret(headers))
@@ -17,7 +18,8 @@ pub fn own_secret(headers: &HeaderMap) -> Option<Secret> {
     secret_in(headers, |value| value.to_str().ok())
 }
 
-/// The secret in a shared header. Gateways put their own key in `apikey`, so this is only a fallback.
+/// The secret in a shared header. Gateways put their own key in `apikey`, so this is only a
+/// fallback.
 pub fn borrowed_secret(headers: &HeaderMap) -> Option<Secret> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let text = |value| std::str::from_utf8(HeaderValue::as_bytes(value)).ok();
@@ -66,8 +68,9 @@ pub fn shown_bearer(headers: &HeaderMap) -> Option<&str> {
 pub fn reveals(app: &App, text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy();
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    // The operator's token can be any text. A short one is not filtered, because the filter would be an oracle for
-    // guesses that bypass the lockout.
+
+    // The operator's token can be any text. A short one is not filtered, because the filter would
+    // be an oracle for guesses that bypass the lockout.
     let mut values = [
         Some(&*text),
         text.split_once([' ', '=']).map(|(_, value)| value),
@@ -98,6 +101,7 @@ mod tests {
             });
             presented_secret(&headers.collect())
         };
+
         let key = Secret::presented("ap_x");
         for headers in [
             &[("x-api-key", "ap_x")][..],
@@ -118,6 +122,7 @@ mod tests {
         ] {
             assert_eq!(shown(headers), key, "{headers:?}");
         }
+
         for headers in [
             &[][..],
             &[("x-api-key", "")],

@@ -1,4 +1,5 @@
-//! Answers a request for a file's bytes. It reads one piece at a time, as fast as the client takes them.
+//! Answers a request for a file's bytes. It reads one piece at a time, as fast as the client takes
+//! them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,6 +33,7 @@ impl Download {
         if self.range.is_empty() {
             return Ok(None);
         }
+
         let piece_bytes = u64::from(self.file.piece_bytes.max(1));
         let share = AnswerShare::default();
         self.app
@@ -42,6 +44,7 @@ impl Download {
                 &share,
             )
             .await;
+
         let number = self.range.start / piece_bytes;
         let piece = self.app.core.files.piece(&self.file, number).await?;
         let first = number * piece_bytes;
@@ -57,7 +60,8 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// A failure after the first piece closes the connection, and the client notices that bytes are missing.
+/// A failure after the first piece closes the connection, and the client notices that bytes are
+/// missing.
 pub async fn respond(
     app: &Arc<App>,
     tenant: Tenant,
@@ -70,6 +74,7 @@ pub async fn respond(
     for (name, value) in download::headers(&file) {
         response = response.header(name, value);
     }
+
     let invalid = |_| Refusal::from(ErrorCode::Internal);
     if text(asked, IF_NONE_MATCH).is_some_and(|known| known == "*" || known.contains(&tag)) {
         return response
@@ -77,6 +82,7 @@ pub async fn respond(
             .body(Body::empty())
             .map_err(invalid);
     }
+
     let range =
         text(asked, RANGE).filter(|_| text(asked, IF_RANGE).is_none_or(|known| known == tag));
     let range = match range.map_or(Wanted::Whole, |range| Wanted::read(range, size)) {
@@ -92,6 +98,7 @@ pub async fn respond(
             return Err(Refusal::new(ErrorCode::RangeNotSatisfiable).with("size", &size));
         }
     };
+
     response = response.header(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
     let is_whole = range == (0..size);
     let mut download = Download {
@@ -109,6 +116,7 @@ pub async fn respond(
     {
         headers.insert(CONTENT_TYPE, served);
     }
+
     let rest = stream::try_unfold(download, |mut download| async move {
         Box::pin(download.next())
             .await

@@ -1,7 +1,8 @@
 //! A handler together with its part of the OpenAPI document.
 //!
-//! axum compiles several types for each handler, and for each of them the compiler proves anew that the handler's
-//! future is `Send`. That was half the time of compiling this crate, so handlers reach axum as a [`BoxedHandler`].
+//! axum compiles several types for each handler, and for each of them the compiler proves anew that
+//! the handler's future is `Send`. That was half the time of compiling this crate, so handlers
+//! reach axum as a [`BoxedHandler`].
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! A response of server-sent events, for every door that streams. It counts as a connection of its credential, so a
-//! revocation or a drain ends it.
+//! A response of server-sent events, for every door that streams. It counts as a connection of its
+//! credential, so a revocation or a drain ends it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -41,8 +41,8 @@ impl KeepAlive {
 /// How long a cancelled stream waits for its peer to read pending output.
 const LINGER_MS: u64 = 2_000;
 
-/// Streams `events`, each item of which holds whole encoded events. The next is asked for only when the connection can
-/// take it. With `cut`, a peer that stops reading is disconnected.
+/// Streams `events`, each item of which holds whole encoded events. The next is asked for only when
+/// the connection can take it. With `cut`, a peer that stops reading is disconnected.
 pub fn respond(
     app: &App,
     principal: &Principal,
@@ -58,6 +58,7 @@ pub fn respond(
         stall_ms: app.config.limits.reader_stall_timeout_ms,
         handed_at_ms: AtomicU64::new(0),
     });
+
     let sender = Sender {
         _registered: app
             .core
@@ -69,6 +70,7 @@ pub fn respond(
         unsent: Bytes::new(),
         control,
     };
+
     let span = Span::current();
     let portions = stream::unfold(sender, move |mut sender| {
         span.instrument(async { Some((Ok::<_, Infallible>(sender.portion().await?), sender)) })
@@ -98,6 +100,7 @@ impl Sender {
             self.unsent =
                 next.unwrap_or(Some(Bytes::from_static(self.keep_alive.text.as_bytes())))?;
         }
+
         self.control
             .handed_at_ms
             .store(self.environment.monotonic_ms().max(1), Ordering::Relaxed);
@@ -111,8 +114,9 @@ impl Sender {
 /// Bytes passed to the connection at a time; it polls again after sending about that much.
 const PORTION_BYTES: usize = 16 * 1024;
 
-/// The length of the leading complete events: about `bytes`, and at least one event. Each portion becomes an HTTP/1.1
-/// chunk, and Python's `sseclient` does not strip chunk framing: it tolerates it between events, but not within one.
+/// The length of the leading complete events: about `bytes`, and at least one event. Each portion
+/// becomes an HTTP/1.1 chunk, and Python's `sseclient` does not strip chunk framing: it tolerates
+/// it between events, but not within one.
 fn whole_events(text: &[u8], bytes: usize) -> usize {
     const END: &[u8] = b"\n\n";
     if text.len() <= bytes {
@@ -131,7 +135,8 @@ struct Control {
     ended: CancellationToken,
     cut: Option<Arc<ConnectionAbort>>,
     stall_ms: u64,
-    /// When the pending portion was passed to the connection, on the monotonic clock; 0 if none is pending.
+    /// When the pending portion was passed to the connection, on the monotonic clock; 0 if none is
+    /// pending.
     handed_at_ms: AtomicU64,
 }
 

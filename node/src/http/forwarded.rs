@@ -3,7 +3,8 @@
 use http::header::{HOST, HeaderMap};
 use http::uri::{Authority, Uri};
 
-/// A header's first value. Behind several proxies, that value comes from the proxy that the client spoke to.
+/// A header's first value. Behind several proxies, that value comes from the proxy that the client
+/// spoke to.
 fn first(headers: &HeaderMap, name: &str) -> String {
     let list = headers
         .get(name)
@@ -71,7 +72,8 @@ pub fn prefix(headers: &HeaderMap) -> String {
     }
 }
 
-/// The server's address as the client has used it, without a slash at its end. Only a trusted proxy may change it.
+/// The server's address as the client has used it, without a slash at its end. Only a trusted proxy
+/// may change it.
 #[must_use]
 pub fn base_url(headers: &HeaderMap, uri: &Uri, is_proxied: bool, has_tls: bool) -> String {
     let trusted = if is_proxied {

@@ -1,5 +1,5 @@
-//! Handshake steps shared by WebSocket and long-poll on the Phoenix mounts: finding the credential, authenticating it,
-//! and reporting a rejection.
+//! Handshake steps shared by WebSocket and long-poll on the Phoenix mounts: finding the credential,
+//! authenticating it, and reporting a rejection.
 
 use std::net::IpAddr;
 
@@ -47,11 +47,12 @@ const fn own_parameters(mount: Mount) -> &'static [&'static str] {
     }
 }
 
-/// Fallback credential parameters, in order of precedence. Case and separators are ignored (`apiKey`, `X-API-Key`).
+/// Fallback credential parameters, in order of precedence. Case and separators are ignored
+/// (`apiKey`, `X-API-Key`).
 const OTHER_PARAMETERS: [&str; 4] = ["apikey", "xapikey", "sessiontoken", "token"];
 
-/// The client's credential: a parameter, the transport's token or a header, in that order. Alias names are only a
-/// fallback, because applications use them for their own values.
+/// The client's credential: a parameter, the transport's token or a header, in that order. Alias
+/// names are only a fallback, because applications use them for their own values.
 pub(crate) fn shown_secret(
     mount: Mount,
     params: &Params,
@@ -64,6 +65,7 @@ pub(crate) fn shown_secret(
             .map(|letter| letter.to_ascii_lowercase())
             .eq(wanted.bytes())
     };
+
     let parameter = |wanted: &str| {
         params
             .iter()
@@ -78,7 +80,8 @@ pub(crate) fn shown_secret(
         .or_else(|| borrowed_secret(headers))
 }
 
-/// Like [`shown_secret`], but only under this server's own names, whose values are certain to be credentials.
+/// Like [`shown_secret`], but only under this server's own names, whose values are certain to be
+/// credentials.
 pub(crate) fn own_shown(
     mount: Mount,
     params: &Params,
@@ -113,12 +116,13 @@ pub(crate) async fn connect(
         );
         return Err(refusal);
     }
+
     let place = app.place_socket(principal.credential)?;
     Ok((principal, place))
 }
 
-/// Applies the per-address connection rate. Runs after authentication, so that rejected clients do not starve others
-/// behind the address.
+/// Applies the per-address connection rate. Runs after authentication, so that rejected clients do
+/// not starve others behind the address.
 pub(crate) fn admit(app: &App, address: IpAddr) -> Result<(), Refusal> {
     if app.may_connect(address) {
         Ok(())
@@ -154,11 +158,12 @@ pub(crate) fn refused(refusal: &Refusal) -> Response<Body> {
             HeaderValue::from(wait_ms.div_ceil(1_000).max(1)),
         );
     }
+
     response
 }
 
-/// A rejection as JSON, with the code where both REST and channel clients expect it. The HTTP status is 200, because
-/// long-poll clients require that and read `status` from the body.
+/// A rejection as JSON, with the code where both REST and channel clients expect it. The HTTP
+/// status is 200, because long-poll clients require that and read `status` from the body.
 pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
     #[derive(Serialize)]
     struct Problem<'a> {
@@ -166,6 +171,7 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
         message: &'a str,
         details: Json,
     }
+
     #[derive(Serialize)]
     struct RejectionBody<'a> {
         status: u16,
@@ -173,6 +179,7 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
         message: &'a str,
         errors: [Problem<'a>; 1],
     }
+
     let code = refusal.code;
     let message = refusal.message.as_deref().unwrap_or(refusal.code.meaning());
     let problem = Problem {
@@ -180,6 +187,7 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
         message,
         details: refusal.response(),
     };
+
     let body = Json::of(&RejectionBody {
         status,
         reason: code.reason(),
@@ -208,6 +216,7 @@ mod tests {
                 &HeaderMap::new(),
             )
         };
+
         let key = Secret::presented("ap_x");
         for mount in Mount::ALL {
             for query in [
@@ -223,6 +232,7 @@ mod tests {
             ] {
                 assert_eq!(shown(*mount, query), key, "{mount:?} {query}");
             }
+
             for query in [
                 "",
                 "api_key=",
@@ -233,6 +243,7 @@ mod tests {
                 assert_eq!(shown(*mount, query), None, "{mount:?} {query}");
             }
         }
+
         assert_eq!(
             shown(Mount::Main, "token=ap_y&session_token=ap_z&api_key=ap_x"),
             key
@@ -256,6 +267,7 @@ mod tests {
                 &headers.collect(),
             )
         };
+
         let key = Secret::presented("ap_x");
         for (mount, names) in [
             (Mount::Main, &["token", "apikey", "X-API-Key"][..]),
@@ -270,6 +282,7 @@ mod tests {
                     key,
                     "{mount:?} {query}"
                 );
+
                 for header in [("x-api-key", "ap_x"), ("authorization", "Bearer ap_x")] {
                     assert_eq!(
                         shown(mount, &query, None, &[header]),
@@ -277,6 +290,7 @@ mod tests {
                         "{mount:?} {query} {header:?}"
                     );
                 }
+
                 let query = format!("{name}=ap_x");
                 assert_eq!(
                     shown(mount, &query, None, &[("apikey", "a gateway's")]),

@@ -1,5 +1,5 @@
-//! Reads a request body within bounds of size, time and memory. Small bodies have a budget per connection, and large
-//! ones a share per tenant.
+//! Reads a request body within bounds of size, time and memory. Small bodies have a budget per
+//! connection, and large ones a share per tenant.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,15 +25,16 @@ use super::needs::BodyLimit;
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
 
-/// Per-connection budget for small bodies. It matches the six HTTP/1.1 connections that a browser would use.
+/// Per-connection budget for small bodies. It matches the six HTTP/1.1 connections that a browser
+/// would use.
 const CONNECTION_BYTES: usize = 6 * SMALL_BYTES;
 /// How long the rest of a rejected body is read and discarded.
 const READ_ON: Duration = Duration::from_secs(5);
 /// A sender gets `limits.handshake_timeout_ms` anew for each so many bytes.
 const BYTES_PER_TIMEOUT: usize = 1024 * 1024;
 
-/// A chat's request may have so many times `limits.http_body_bytes_max`, with the messages that are dropped or
-/// the files that are stored.
+/// A chat's request may have so many times `limits.http_body_bytes_max`, with the messages that are
+/// dropped or the files that are stored.
 pub const LIMITS_PER_HISTORY: usize = 32;
 
 /// In the extensions of a request whose oldest messages were dropped.
@@ -60,8 +61,8 @@ pub fn is_small(body: &Incoming) -> bool {
         .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
 }
 
-/// Reads the body, decompressed and in UTF-8. Fails if it is too large, times out or does not match its declared
-/// encoding, or if its tenant has no room for it.
+/// Reads the body, decompressed and in UTF-8. Fails if it is too large, times out or does not match
+/// its declared encoding, or if its tenant has no room for it.
 pub async fn read(
     app: &App,
     head: &mut Parts,
@@ -82,11 +83,13 @@ pub async fn read(
     } else {
         usual
     };
+
     let mut collected = Collected::new(limit, kind == BodyLimit::WithHistory);
     let (body, mut share) = collect(app, body, small, tenant, &mut collected).await?;
     if collected.has_lost_history {
         head.extensions.insert(Trimmed);
     }
+
     if is_packed(&head.headers, &body)
         && !share
             .as_mut()
@@ -96,6 +99,7 @@ pub async fn read(
         drop(share);
         share = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
     }
+
     let named = |refusal: Refusal| {
         if refusal.code == ErrorCode::PayloadTooLarge {
             refusal.at(&limit)
@@ -161,6 +165,7 @@ impl Collected {
             self.bytes.extend_from_slice(data);
             return true;
         }
+
         let trimmer = self
             .trimmer
             .get_or_insert_with(|| Trimmer::new(self.limit.value));
@@ -225,10 +230,12 @@ async fn within_bounds(
     let limits = &app.config.limits;
     let limit = read.limit;
     let too_large = || limit.refusal(ErrorCode::PayloadTooLarge);
+
     // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > read.received_max as u64 {
         return Err(too_large());
     }
+
     let expected = body
         .size_hint()
         .upper()
@@ -241,6 +248,7 @@ async fn within_bounds(
     } else {
         None
     };
+
     let allowed = Duration::from_millis(limits.handshake_timeout_ms);
     let late = |_| limit!(limits, handshake_timeout_ms).refusal(ErrorCode::RequestTimeout);
     let now_ms = || app.core.environment.monotonic_ms();
@@ -249,14 +257,17 @@ async fn within_bounds(
     };
     let mut share = None;
     let mut since_ms = now_ms();
+
     while let Some(frame) = timeout(left(since_ms), body.frame()).await.map_err(late)? {
         let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else {
             continue;
         };
+
         let bytes = read.received + data.len();
         if bytes > read.received_max {
             return Err(too_large());
         }
+
         if bytes > SMALL_BYTES && share.is_none() {
             share = Some(app.admission.large_bytes.take(tenant, expected).await?);
             let whole = expected.min(bytes + body.size_hint().lower() as usize);
@@ -266,6 +277,7 @@ async fn within_bounds(
         } else if bytes / BYTES_PER_TIMEOUT > read.received / BYTES_PER_TIMEOUT {
             since_ms = now_ms();
         }
+
         if read.received == 0 && bytes <= limit.value && body.is_end_stream() {
             return Ok((data, share));
         }
@@ -273,5 +285,6 @@ async fn within_bounds(
             return Err(too_large());
         }
     }
+
     Ok((read.take(), share))
 }

@@ -1,6 +1,7 @@
 //! Filters a page of a list by those fields of its records for which the endpoint has no parameter.
 //!
-//! The store does not know these filters, so a page may come out short or empty and still have a cursor.
+//! The store does not know these filters, so a page may come out short or empty and still have a
+//! cursor.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -47,6 +48,7 @@ impl ListFilters {
         if self.is_empty() {
             return true;
         }
+
         let fields: BTreeMap<String, Json> = record.parse().unwrap_or_default();
         let value = |name| {
             fields
@@ -54,6 +56,7 @@ impl ListFilters {
                 .and_then(|value| value.parse().ok())
                 .unwrap_or_default()
         };
+
         let wanted_for = |name| {
             self.0
                 .iter()
@@ -66,7 +69,8 @@ impl ListFilters {
     }
 }
 
-/// A list or an object, such as a reference with an id and a name, matches if one of its values does.
+/// A list or an object, such as a reference with an id and a name, matches if one of its values
+/// does.
 fn is_or_holds(value: &Value, wanted: &str) -> bool {
     let is_number = |number: Option<f64>| number.is_some() && number == wanted.parse().ok();
     match value {
@@ -100,6 +104,7 @@ pub fn record_fields(document: &Value) -> RecordFields {
             answer.pointer("/properties/data/items")?,
         ))
     };
+
     let paths = document["paths"].as_object().into_iter().flatten();
     paths
         .filter_map(|(route, operations)| Some((route.clone(), listed(operations)?)))
@@ -120,6 +125,7 @@ fn properties(document: &Value, schema: &Value) -> BTreeSet<String> {
         .into_iter()
         .flatten()
         .map(|(name, _)| name.clone());
+
     let parts = ["allOf", "oneOf"]
         .into_iter()
         .filter_map(|word| schema[word].as_array())

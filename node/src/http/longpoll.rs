@@ -1,8 +1,9 @@
-//! The Phoenix long-poll transport: GET and POST on `…/longpoll` in place of a WebSocket on `…/websocket`.
+//! The Phoenix long-poll transport: GET and POST on `…/longpoll` in place of a WebSocket on
+//! `…/websocket`.
 //!
-//! The HTTP status is 200, and the outcome is the `status` of the JSON body. For a GET that must be 200, 204, 403 or
-//! 410: on any other value the npm client hangs forever. Transient errors are therefore an HTTP status without a body,
-//! which every client retries.
+//! The HTTP status is 200, and the outcome is the `status` of the JSON body. For a GET that must be
+//! 200, 204, 403 or 410: on any other value the npm client hangs forever. Transient errors are
+//! therefore an HTTP status without a body, which every client retries.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -45,7 +46,8 @@ struct PollRequest {
     token: Option<Token>,
     /// The presented credential.
     shown: Option<Secret>,
-    /// Like `shown`, but without aliases that may hold application values: clients send credentials only on GETs.
+    /// Like `shown`, but without aliases that may hold application values: clients send credentials
+    /// only on GETs.
     claimed: Option<Secret>,
 }
 
@@ -112,14 +114,17 @@ async fn answer(
     if let Err(refusal) = upgrade::check_origin(app, request.headers(), address) {
         return refused(&refusal);
     }
+
     if method == Method::OPTIONS {
         // The content types of POSTs and the headers of GETs both trigger a CORS preflight.
         let methods = HeaderValue::from_static("GET, POST, OPTIONS");
         return preflight(request.headers(), StatusCode::OK, methods);
     }
+
     let Some(asked) = read(&request, mount) else {
         return empty(StatusCode::BAD_REQUEST);
     };
+
     if method == Method::POST {
         let response = post(app, request, &asked, address).await;
         return if response.status().is_success() {
@@ -128,6 +133,7 @@ async fn answer(
             incoming::closing(response)
         };
     }
+
     get(app, &asked, address).await
 }
 
@@ -161,9 +167,11 @@ async fn get(app: &Arc<App>, asked: &PollRequest, address: IpAddr) -> Response<B
     {
         return json(Body::from(body));
     }
+
     if let Some(Answer::Body(body)) = asked.pass_on(app, Passing::Poll).await {
         return json(Body::from(body));
     }
+
     asked.slow_down(app).await;
     match open(app, asked, address).await {
         Ok(session) => json(Body::from(session.begin())),
@@ -236,6 +244,7 @@ async fn post(
     let Some(session) = asked.session(app) else {
         return post_elsewhere(app, request, asked, Tenant::Anonymous(limit_key(from))).await;
     };
+
     // Spawned, so that a disconnect does not cancel it halfway.
     let taken = app
         .handlers
@@ -284,6 +293,7 @@ async fn post_elsewhere(
             Err(status) => return empty(status),
         }
     }
+
     asked.slow_down(app).await;
     outcome(Status::Gone)
 }
@@ -298,15 +308,18 @@ async fn take(
     let form = BodyForm::of(header(&head.headers, &CONTENT_TYPE));
     let limits = &app.config.limits;
     let bytes_max = limits.longpoll_body_bytes_max;
+
     // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > bytes_max as u64 {
         incoming::abandon(body);
         return Err(StatusCode::BAD_REQUEST);
     }
+
     // One POST per session at a time, as clients send them; any others wait unread.
     let Some(_lock) = session.lock_posts().await else {
         return Ok(Status::NotTaken);
     };
+
     // The memory reservation is held until the socket has accepted the messages, which may be slow.
     let (body, _place) = read_plain(&app, &mut head.headers, body, bytes_max, session.tenant())
         .await
@@ -317,8 +330,8 @@ async fn take(
     Ok(session.post(form, &body).await)
 }
 
-/// Reads and decodes a body within its size and time limits. Also returns its memory reservation, which must be held as
-/// long as the body.
+/// Reads and decodes a body within its size and time limits. Also returns its memory reservation,
+/// which must be held as long as the body.
 async fn read_plain(
     app: &App,
     headers: &mut HeaderMap,
@@ -329,6 +342,7 @@ async fn read_plain(
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(StatusCode::PAYLOAD_TOO_LARGE);
     }
+
     let timeout = Duration::from_millis(app.config.limits.handshake_timeout_ms);
     let read = tokio::time::timeout(
         timeout,
@@ -336,6 +350,7 @@ async fn read_plain(
     )
     .await;
     let (body, mut place) = read.map_err(|_elapsed| StatusCode::REQUEST_TIMEOUT)??;
+
     // The decompressed size is not known yet, so reserve the maximum.
     let unpacked_max = if is_packed(headers, &body) {
         bytes_max
@@ -345,6 +360,7 @@ async fn read_plain(
     app.longpolls
         .grow(&mut place, tenant, unpacked_max)
         .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
+
     let body = plain(headers, body.into(), bytes_max).map_err(|refusal| match refusal.code {
         ErrorCode::PayloadTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::BAD_REQUEST,
@@ -372,11 +388,13 @@ async fn read_body(
         let Ok(data) = frame.into_data() else {
             continue;
         };
+
         read.extend_from_slice(&data);
         longpolls
             .grow(&mut place, tenant, read.len())
             .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     }
+
     Ok((read, place))
 }
 

@@ -3,9 +3,11 @@
 //! # Layout
 //! * Connections: [`places`] bounds their number, and [`peer`] is what handlers know of one
 //! * Routes: [`routes`] is their table, [`endpoint`] an entry, and [`needs`] what each declares
-//! * Requests: [`incoming`] reads bodies and [`body`] decodes them; [`credentials`], [`cors`], [`unread`]
+//! * Requests: [`incoming`] reads bodies and [`body`] decodes them; [`credentials`], [`cors`],
+//!   [`unread`]
 //! * Responses: [`answer`] is the REST envelope, [`event_stream`] is SSE
-//! * Sockets: `handshake` authenticates, [`upgrade`] opens a [`websocket`], [`longpoll`] is the fallback
+//! * Sockets: `handshake` authenticates, [`upgrade`] opens a [`websocket`], [`longpoll`] is the
+//!   fallback
 
 pub mod answer;
 pub mod body;

@@ -1,4 +1,5 @@
-//! What a route needs of the front end. It is declared with the route, and extractors find it in the request.
+//! What a route needs of the front end. It is declared with the route, and extractors find it in
+//! the request.
 
 use std::sync::Arc;
 
@@ -28,7 +29,8 @@ pub struct Needs {
     pub output: Option<Output>,
     /// Whether the route is served even when the node has no room for connections.
     pub is_probe: bool,
-    /// Answers a POST without a query, spared the extractors and a task of its own. It must bear being cancelled.
+    /// Answers a POST without a query, spared the extractors and a task of its own. It must bear
+    /// being cancelled.
     pub shortcut: Option<Shortcut>,
 }
 
@@ -63,7 +65,8 @@ pub enum BodyLimit {
     PerLine,
     /// The handler reads and bounds a `RawBody`.
     Raw,
-    /// Like `Whole`, but a body that is declared to be larger is left to the handler, which takes its files out.
+    /// Like `Whole`, but a body that is declared to be larger is left to the handler, which takes
+    /// its files out.
     WithFiles,
 }
 
@@ -72,7 +75,8 @@ pub enum BodyLimit {
 pub enum Idempotency {
     /// The front end leaves it alone.
     None,
-    /// The handler deduplicates, and finds the key in the standard header wherever the client put it.
+    /// The handler deduplicates, and finds the key in the standard header wherever the client put
+    /// it.
     ByHandler,
     /// The answer is stored for repeats, unless it is large.
     Stored,
@@ -80,7 +84,8 @@ pub enum Idempotency {
     StoredAtAnySize,
     /// By the handler, for bodies that pass the test.
     StoredUnless(fn(&[u8]) -> bool),
-    /// Like `StoredUnless`, but the repeat of a large request runs again, and the handler finds what the key has made.
+    /// Like `StoredUnless`, but the repeat of a large request runs again, and the handler finds
+    /// what the key has made.
     StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
@@ -100,7 +105,8 @@ pub enum Duration {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     Envelope,
-    /// Like the envelope, except that a reader of server-sent events gets a transient error as an event.
+    /// Like the envelope, except that a reader of server-sent events gets a transient error as an
+    /// event.
     EventStream,
     /// The form of errors at `/v1`.
     Realtime,
@@ -108,8 +114,8 @@ pub enum Form {
     Own,
 }
 
-/// The task whose output a request carries. A refusal is noted on that task, for the client to read should the worker
-/// give up.
+/// The task whose output a request carries. A refusal is noted on that task, for the client to read
+/// should the worker give up.
 #[derive(Clone, Copy)]
 pub enum Output {
     /// The task in the path.

@@ -1,4 +1,5 @@
-//! A request body that its handler reads as it arrives, because it may stay open for as long as a model writes.
+//! A request body that its handler reads as it arrives, because it may stay open for as long as a
+//! model writes.
 
 use std::sync::Arc;
 
@@ -85,6 +86,7 @@ impl OpenBody {
                 frame.map(|frame| frame.into_data().unwrap_or_default())
             }
         };
+
         Ok(match (bytes, &mut self.text) {
             (Some(bytes), _) => Some(self.in_utf8(bytes)),
             (None, Text::Unknown(first)) => {
@@ -105,9 +107,11 @@ impl OpenBody {
                 .map(|encoding| Box::new(encoding.new_decoder_with_bom_removal()));
             self.text = decoder.map_or(Text::AsTheyAre, Text::Utf16);
         }
+
         let Text::Utf16(decoder) = &mut self.text else {
             return bytes;
         };
+
         let mut text = String::with_capacity(
             decoder
                 .max_utf8_buffer_length(bytes.len())

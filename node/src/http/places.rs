@@ -1,5 +1,5 @@
-//! How many connections a node accepts. They stop short of the limit of open files, because the store, cluster links and
-//! webhooks must always get a descriptor.
+//! How many connections a node accepts. They stop short of the limit of open files, because the
+//! store, cluster links and webhooks must always get a descriptor.
 
 use std::net::IpAddr;
 

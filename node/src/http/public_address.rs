@@ -22,6 +22,7 @@ impl FromRequestParts<Arc<App>> for PublicAddress {
         if let Some(url) = &settings.public_url {
             return Ok(Self(url.trim_end_matches('/').to_owned()));
         }
+
         let is_proxied = Origin::from_request_parts(parts, app).await?.is_proxied;
         Ok(Self(forwarded::base_url(
             &parts.headers,

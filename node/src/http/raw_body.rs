@@ -1,4 +1,5 @@
-//! A request body that its handler reads byte for byte as it arrives, because it may be far larger than memory allows.
+//! A request body that its handler reads byte for byte as it arrives, because it may be far larger
+//! than memory allows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +48,8 @@ impl Drop for Unread {
     }
 }
 
-/// It travels in the request's extensions, which must be cloneable. Only the first reader gets the bytes.
+/// It travels in the request's extensions, which must be cloneable. Only the first reader gets the
+/// bytes.
 #[derive(Clone)]
 pub struct RawBody {
     /// What the sender has declared.
@@ -72,6 +74,7 @@ impl RawBody {
             let Some(body) = &mut unread.0 else {
                 return Ok(None);
             };
+
             // The time that the handler takes between two frames is not the sender's.
             let began_us = environment.monotonic_us();
             let frame = tokio::time::timeout(pace.time_left, body.frame())
@@ -80,6 +83,7 @@ impl RawBody {
             let frame = frame.transpose().map_err(|_| {
                 Refusal::saying(ErrorCode::MalformedRequest, "the body was cut off")
             })?;
+
             // Trailers carry no content.
             let bytes = frame.map(|frame| frame.into_data().unwrap_or_default());
             pace.note(

@@ -75,6 +75,7 @@ impl Routes {
                     .router
                     .route(path, on(method, endpoint.handler.clone()));
             }
+
             self.by_path.insert(
                 path.clone(),
                 Route {
@@ -85,6 +86,7 @@ impl Routes {
             );
             self.documented.push((self.area, endpoint));
         }
+
         self
     }
 
@@ -102,6 +104,7 @@ impl Routes {
                 .add_path_operation(&endpoint.path, endpoint.methods.clone(), operation);
             (endpoint.add_schemas)(&mut schemas);
         }
+
         document
             .components
             .get_or_insert_default()

@@ -1,5 +1,5 @@
-//! Tracks unused query parameters and body fields for `meta.ignored`. Extractors record what they skipped; if a handler
-//! does not extract the query or body, all of it counts as ignored.
+//! Tracks unused query parameters and body fields for `meta.ignored`. Extractors record what they
+//! skipped; if a handler does not extract the query or body, all of it counts as ignored.
 
 use std::sync::Arc;
 
@@ -64,8 +64,8 @@ impl IgnoredFields {
         read_as(&sent.body, field)
     }
 
-    /// The ignored names. For a rejected request only those recorded by extractors, because the rest was never
-    /// examined.
+    /// The ignored names. For a rejected request only those recorded by extractors, because the
+    /// rest was never examined.
     #[must_use]
     pub fn names(&self, sent: &RawRequest, is_done: bool) -> Vec<String> {
         let noted = self.0.lock();

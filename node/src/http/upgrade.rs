@@ -1,5 +1,5 @@
-//! WebSocket handshakes of the Phoenix mounts, in Phoenix's own order: query, origin, token and sub-protocol, version,
-//! credential, and only then whether it is an upgrade at all.
+//! WebSocket handshakes of the Phoenix mounts, in Phoenix's own order: query, origin, token and
+//! sub-protocol, version, credential, and only then whether it is an upgrade at all.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,6 +57,7 @@ pub async fn handle(
             "a WebSocket handshake must use the GET method",
         ));
     }
+
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     let opening = match open(&app, &request, mount, address).await {
         Ok(opening) => opening,
@@ -69,9 +70,11 @@ pub async fn handle(
     if let Some(problem) = not_an_upgrade(&request) {
         return text(StatusCode::BAD_REQUEST, problem);
     }
+
     if app.core.is_draining() {
         return refused(&ErrorCode::Draining.into());
     }
+
     let Opening {
         mount,
         version,
@@ -79,6 +82,7 @@ pub async fn handle(
         place,
         answer_subprotocol,
     } = opening;
+
     let core = app.core.clone();
     let mut response = open_for(&app, &mut request, peer, async move |sink| {
         Socket::start(SocketParts {
@@ -90,6 +94,7 @@ pub async fn handle(
             sink,
         })
     });
+
     response.headers_mut().insert(
         CACHE_CONTROL,
         HeaderValue::from_static("max-age=0, private, must-revalidate"),
@@ -100,6 +105,7 @@ pub async fn handle(
             .headers_mut()
             .insert(SEC_WEBSOCKET_PROTOCOL, phoenix);
     }
+
     response
 }
 
@@ -120,6 +126,7 @@ async fn open<B>(
                 format!("Sec-WebSocket-Protocol: {error}"),
             )
         })?;
+
     let version = handshake::version(app, &params, address)?;
     let shown = handshake::shown_secret(
         mount,
@@ -168,6 +175,7 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
             .collect();
         format!("{values:?}")
     };
+
     let has = |name: &str, token: &str| {
         request
             .headers()
@@ -180,28 +188,33 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
                     .any(|part| part.trim().eq_ignore_ascii_case(token))
             })
     };
+
     if !has("connection", "upgrade") {
         return Some(format!(
             "'connection' header must contain 'upgrade', got {}",
             shown("connection")
         ));
     }
+
     if !is_upgrade_request(request) {
         return Some(format!(
             "'upgrade' header must contain 'websocket', got {}",
             shown("upgrade")
         ));
     }
+
     let key = request.headers().get("sec-websocket-key");
     if key.is_none_or(|key| key.as_bytes().len() != WEBSOCKET_KEY_BYTES) {
         return Some("'sec-websocket-key' header is absent or malformed".into());
     }
+
     if !has("sec-websocket-version", "13") {
         return Some(format!(
             "'sec-websocket-version' header must equal '13', got {}",
             shown("sec-websocket-version")
         ));
     }
+
     None
 }
 
@@ -216,8 +229,8 @@ pub(crate) fn text(status: StatusCode, text: String) -> Response<Body> {
 
 /// Checks whether a socket may be opened. Direct connections were already rate-limited on accept.
 ///
-/// The error is the response for a disallowed origin, a request that is not an upgrade, an address over its connection
-/// rate, or a draining node.
+/// The error is the response for a disallowed origin, a request that is not an upgrade, an address
+/// over its connection rate, or a draining node.
 pub(crate) fn check_opening<B>(
     app: &App,
     request: &Request<B>,
@@ -230,11 +243,13 @@ pub(crate) fn check_opening<B>(
         ))
         .into());
     }
+
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     check_origin(app, request.headers(), address).map_err(|refusal| refused(&refusal))?;
     if let Some(problem) = not_an_upgrade(request) {
         return Err(text(StatusCode::BAD_REQUEST, problem).into());
     }
+
     let is_counted = address == peer.address.to_canonical();
     if let (false, Err(refusal)) = (is_counted, handshake::admit(app, address)) {
         return Err(refused(&refusal).into());
@@ -258,6 +273,7 @@ where
     let Ok((response, upgraded)) = upgrade(&mut *request) else {
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
+
     let (app, from) = (
         app.clone(),
         client_address(peer.address, request.headers(), &app.trusted_proxies),
@@ -266,6 +282,7 @@ where
         let Some((io, early)) = take_apart(upgraded).await else {
             return;
         };
+
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
         app.websockets.add(Box::new(Connection::new(

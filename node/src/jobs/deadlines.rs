@@ -1,4 +1,5 @@
-//! The job that ends payment proposals, negotiations, votes and interventions at their deadlines, and fires schedules.
+//! The job that ends payment proposals, negotiations, votes and interventions at their deadlines,
+//! and fires schedules.
 
 use muster_platform::error::RunError;
 
@@ -32,6 +33,7 @@ async fn sweep(app: &App) -> Result<(), RunError> {
         app.realtime.interventions.end_expired(),
         Box::pin(core.schedules.sweep()),
     );
+
     let failures = [
         payments.err().map(|error| format!("payments: {error}")),
         negotiations
@@ -48,6 +50,7 @@ async fn sweep(app: &App) -> Result<(), RunError> {
             .err()
             .map(|refusal| format!("schedules: {}", refusal.sentence())),
     ];
+
     let failures: Vec<String> = failures.into_iter().flatten().collect();
     if failures.is_empty() {
         Ok(())

@@ -19,7 +19,8 @@ use self::runner::Period::{After, Continuous, EveryMs, EveryMsOrAfter, PauseMs};
 use crate::app::App;
 use crate::clock_sync;
 
-/// Concurrent writes of last-seen times: many, so that the agents of a lost node share few transactions.
+/// Concurrent writes of last-seen times: many, so that the agents of a lost node share few
+/// transactions.
 const LAST_SEEN_WRITES_MAX: usize = 256;
 
 static LAST_SEEN_FAILURES: FailureLog = FailureLog::new("last-seen times");
@@ -110,12 +111,14 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
             |app| app.hosted.timers.poll(app.core.is_draining()).await?)
             .during_drain(|app| app.hosted.is_handing_over()),
     ];
+
     if app.config.store.is_embedded() {
         jobs.push(job!("disk", EveryMs(alerts_ms), |app| check_disk(app).await?));
     }
     if app.core.tasks.traces.exporter.get().is_some() {
         jobs.push(job!("traces", EveryMs(250), |app| app.core.tasks.traces.export().await?));
     }
+
     if app.nodes.is_some() {
         jobs.extend([
             job!("subscriptions", EveryMs(1_000), |app| app.core.pubsub.every_second())
@@ -126,6 +129,7 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
                 .skipping(in_large_cluster),
         ]);
     }
+
     jobs
 }
 
@@ -144,12 +148,14 @@ fn shared_among_nodes(app: &App) -> usize {
     }
 }
 
-/// For the jobs that every node must run. From five nodes on, all but the first run them less often, down to a tenth.
+/// For the jobs that every node must run. From five nodes on, all but the first run them less
+/// often, down to a tenth.
 fn in_large_cluster(app: &App) -> usize {
     (shared_among_nodes(app) / 2).saturating_sub(1).min(9)
 }
 
-/// For the jobs that one node does for all. The others run them rarely, in case the first cannot reach the store.
+/// For the jobs that one node does for all. The others run them rarely, in case the first cannot
+/// reach the store.
 fn unless_first(app: &App) -> usize {
     10 * shared_among_nodes(app)
 }
@@ -164,7 +170,8 @@ fn unless_first_or_behind(app: &App, kind: Expiry) -> usize {
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {
-    // Timers that begin together wake an idle node together, and the wake-ups are most of what it costs.
+    // Timers that begin together wake an idle node together, and the wake-ups are most of what it
+    // costs.
     let jobs: Vec<_> = table(app)
         .into_iter()
         .map(|job| job.run_until(app.clone(), stop.clone()))
@@ -182,7 +189,8 @@ async fn sweep_connections(core: &Core) {
     core.cluster_usage.tell();
 }
 
-/// Stores the last-seen time of agents that have been offline for `after_ms`, and alerts on their open tasks.
+/// Stores the last-seen time of agents that have been offline for `after_ms`, and alerts on their
+/// open tasks.
 pub async fn record_offline_agents(core: &Core, after_ms: u64) {
     let now = core.environment.now();
     let offline = core.online.take_gone(after_ms);
@@ -193,6 +201,7 @@ pub async fn record_offline_agents(core: &Core, after_ms: u64) {
     {
         tracing::warn!(%error, "cannot read the open tasks of agents that went offline");
     }
+
     let offline = futures_util::stream::iter(offline);
     offline
         .for_each_concurrent(LAST_SEEN_WRITES_MAX, |(agent, ago_ms)| async move {
@@ -223,6 +232,7 @@ async fn check_disk(app: &App) -> Result<(), RunError> {
     let folder = app.config.store.data_dir.clone();
     let volume =
         tokio::task::spawn_blocking(move || rustix::fs::statvfs(folder.as_path())).await??;
+
     // Some network file systems report no size.
     if volume.f_blocks > 0 {
         let free_bytes = volume.f_bavail.saturating_mul(volume.f_frsize);
@@ -233,6 +243,7 @@ async fn check_disk(app: &App) -> Result<(), RunError> {
             .set(shown);
         app.core.alerts.note_free_bytes(free_bytes);
     }
+
     Ok(())
 }
 

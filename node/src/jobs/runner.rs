@@ -1,5 +1,5 @@
-//! Runs one job in a task of its own, so that no job waits for another. A job that fails is tried again at its
-//! next period.
+//! Runs one job in a task of its own, so that no job waits for another. A job that fails is tried
+//! again at its next period.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,12 +70,14 @@ impl<S> Job<S> {
                     .outlives_stop
                     .is_some_and(|is_needed| is_needed(&state))
         };
+
         let drained = || async {
             stop.cancelled().await;
             while is_needed() {
                 tokio::time::sleep(DRAIN_POLL).await;
             }
         };
+
         let failures = FailureLog::new(self.name);
         let mut skipped = usize::MAX;
         while is_needed() {
@@ -92,6 +94,7 @@ impl<S> Job<S> {
                     Period::Continuous => {}
                 }
             };
+
             tokio::select! {
                 () = due => {}
                 () = drained() => return,
@@ -100,6 +103,7 @@ impl<S> Job<S> {
                 skipped += 1;
                 continue;
             }
+
             skipped = 0;
             let outcome = tokio::select! {
                 outcome = (self.run)(&state) => outcome,

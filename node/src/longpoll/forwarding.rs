@@ -1,9 +1,10 @@
-//! Forwards a long-poll request over the cluster link to the node that has its session, so clients work behind a
-//! round-robin load balancer at the cost of one hop. That node checks token and credential itself.
+//! Forwards a long-poll request over the cluster link to the node that has its session, so clients
+//! work behind a round-robin load balancer at the cost of one hop. That node checks token and
+//! credential itself.
 //!
-//! The token names the node. The name is looked up among the members, so a forged token cannot lead to an address. If
-//! the node is gone, the answer is 410 with a new session, in which clients rejoin and resume by seq. A client that
-//! keeps getting 410 is slowed to one answer a second.
+//! The token names the node. The name is looked up among the members, so a forged token cannot lead
+//! to an address. If the node is gone, the answer is 410 with a new session, in which clients
+//! rejoin and resume by seq. A client that keeps getting 410 is slowed to one answer a second.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -110,6 +111,7 @@ pub async fn ask(
             Some(across.bodies.acquire_many(units).await.ok()?)
         }
     };
+
     let number = across.numbers.fetch_add(1, Ordering::Relaxed);
     let (reply, answer) = oneshot::channel();
     across.asked.lock().insert(number, (node.clone(), reply));
@@ -118,12 +120,14 @@ pub async fn ask(
         node: &node,
         number,
     };
+
     let asked = ForwardedRequest {
         token: token.reveal(),
         mount: mount.path().into(),
         shown: shown.map(|shown| *shown.as_bytes()),
         request,
     };
+
     if !polls.core.cluster.send(
         &node,
         Message::Poll(ForwardedPoll {
@@ -133,6 +137,7 @@ pub async fn ask(
     ) {
         return None;
     }
+
     // Within one window the node either answers or is detected as down.
     let timeout = Duration::from_millis(2 * polls.core.limits.longpoll_window_ms);
     let answer = tokio::time::timeout(timeout, answer).await;
@@ -156,6 +161,7 @@ impl Polls for ForwardingListener {
         let Some(polls) = self.0.upgrade() else {
             return;
         };
+
         let across = &polls.across;
         match what {
             PollPeerMessage::Answer(answer) => {
@@ -181,12 +187,14 @@ impl Polls for ForwardingListener {
                         .answering
                         .lock()
                         .remove(&(node.clone(), number));
+
                     let answer = Message::Poll(ForwardedPoll {
                         number,
                         what: PollPeerMessage::Answer(answer),
                     });
                     let _gone = serving.core.cluster.send(&node, answer);
                 });
+
                 // Only polls can be cancelled: a POST completes even if its client disconnects.
                 if is_poll {
                     answering.insert(key, task.abort_handle());
@@ -199,6 +207,7 @@ impl Polls for ForwardingListener {
         let Some(polls) = self.0.upgrade() else {
             return;
         };
+
         let across = &polls.across;
         // Dropping the reply senders wakes the waiting requests.
         across.asked.lock().retain(|_, (asked, _)| asked != node);
@@ -225,6 +234,7 @@ async fn answer(longpolls: &LongPolls, asked: ForwardedRequest) -> Answer {
     let Some(session) = session else {
         return Answer::Gone;
     };
+
     match asked.request {
         Request::Poll => session.poll().await.map_or(Answer::Gone, Answer::Body),
         Request::Post { lines, body } => {

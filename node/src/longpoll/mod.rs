@@ -1,14 +1,16 @@
 //! Long-poll sockets: the same [`Socket`] as behind a WebSocket, with a session as its transport.
 //!
-//! Output waits as frames in the socket's sink until a GET collects it, so fan-out, backpressure, slow readers and
-//! overload work as for any socket.
+//! Output waits as frames in the socket's sink until a GET collects it, so fan-out, backpressure,
+//! slow readers and overload work as for any socket.
 //!
-//! Delivery is at most once. Confirming receipt would need a new token with each answer, and a client that kept its
-//! first token would get everything again forever. The npm clients start a new session after any failed GET anyway, and
-//! streams resume by seq. A GET abandoned before its answer consumes nothing.
+//! Delivery is at most once. Confirming receipt would need a new token with each answer, and a
+//! client that kept its first token would get everything again forever. The npm clients start a new
+//! session after any failed GET anyway, and streams resume by seq. A GET abandoned before its
+//! answer consumes nothing.
 //!
-//! A session ends after one and a half windows without a GET, or on anything that would close a WebSocket. A waiting
-//! GET then returns at once, remaining output is kept for two seconds for a last GET, and after that the status is 410.
+//! A session ends after one and a half windows without a GET, or on anything that would close a
+//! WebSocket. A waiting GET then returns at once, remaining output is kept for two seconds for a
+//! last GET, and after that the status is 410.
 
 pub mod forwarding;
 mod post;
@@ -64,8 +66,8 @@ pub struct LongPolls {
     lost: Buckets<[u8; 32]>,
 }
 
-/// Rate of immediate "session gone" responses per client. Without it, a client whose requests keep reaching the wrong
-/// node would retry in a tight loop.
+/// Rate of immediate "session gone" responses per client. Without it, a client whose requests keep
+/// reaching the wrong node would retry in a tight loop.
 const LOST: Rate = Rate {
     tokens: 1,
     period_ms: 1_000,
@@ -126,7 +128,8 @@ impl LongPolls {
         }
     }
 
-    /// Finds the session for a token. Returns `None` if the request's mount or credential differs from the session's.
+    /// Finds the session for a token. Returns `None` if the request's mount or credential differs
+    /// from the session's.
     #[must_use]
     pub fn find(
         &self,
@@ -150,6 +153,7 @@ impl LongPolls {
             Exit(way_out.clone()),
             SinkLimits::from(limits),
         )));
+
         let window_ms = limits
             .longpoll_window_ms
             .min(limits.socket_idle_timeout_ms / 2);
@@ -162,6 +166,7 @@ impl LongPolls {
         } else {
             token.at(cluster.me().name.clone())
         };
+
         let session = Arc::new(Session {
             token,
             opened_by: opening.opened_by,
@@ -176,6 +181,7 @@ impl LongPolls {
             counted: self.open_sessions.clone(),
             _place: opening.place,
         });
+
         self.sessions
             .lock()
             .insert(session.token.id(), session.clone());
@@ -249,6 +255,7 @@ impl Transport for Exit {
             gate.room -= taken;
             written += taken;
         }
+
         if written == 0 {
             Err(io::ErrorKind::WouldBlock.into())
         } else {
@@ -289,7 +296,8 @@ impl Session {
         Answer::new(0).finish(Status::Gone, &self.token)
     }
 
-    /// Waits up to one window for messages. Returns the response body, or `None` if the session has ended.
+    /// Waits up to one window for messages. Returns the response body, or `None` if the session has
+    /// ended.
     pub async fn poll(&self) -> Option<Vec<u8>> {
         if self.socket.sink().is_closed() {
             self.end(true);
@@ -297,10 +305,12 @@ impl Session {
                 return None;
             }
         }
+
         let waiting = Waiting {
             session: self,
             poll: self.lifetime.lock().begin(),
         };
+
         // Wake any earlier GET, which is now superseded.
         self.changed.notify_waiters();
         self.socket.heard();
@@ -308,6 +318,7 @@ impl Session {
         if let Some(ping) = ping {
             self.socket.life().answered(self.socket.sink(), &ping);
         }
+
         let window = tokio::time::sleep(self.window);
         tokio::pin!(window);
         loop {
@@ -321,11 +332,13 @@ impl Session {
                 PollOutcome::Never => break,
                 PollOutcome::Nothing => {}
             }
+
             tokio::select! {
                 () = changed => {}
                 () = &mut window => break,
             }
         }
+
         self.socket.heard();
         Some(Answer::new(0).finish(Status::NoMessages, &self.token))
     }
@@ -336,6 +349,7 @@ impl Session {
         if !lifetime.is_newest(poll) {
             return PollOutcome::Never;
         }
+
         let mut answer = Answer::new(self.socket.core.limits.longpoll_answer_bytes_max);
         loop {
             let mut gate = self.way_out.0.lock();
@@ -344,16 +358,19 @@ impl Session {
                 .room()
                 .saturating_sub(gate.outbox.len())
                 .max(gate.outbox.missing());
+
             drop(gate);
             let flushed = self.socket.sink().flush();
             let mut gate = self.way_out.0.lock();
             gate.room = 0;
             gate.outbox.fill(&mut answer);
+
             // The flush may have produced a partial message, or none.
             if !answer.is_empty() || !matches!(flushed, Ok(Flushed::Blocked)) {
                 break;
             }
         }
+
         drop(lifetime);
         if let Some(ping) = answer.ping_before.take() {
             self.socket.life().answered(self.socket.sink(), &ping);
@@ -361,11 +378,13 @@ impl Session {
         if let Some(ping) = answer.ping_within.take() {
             *self.ping.lock() = Some(ping);
         }
+
         if !answer.is_empty() {
             // Wake any POST blocked by backpressure.
             self.changed.notify_waiters();
             return PollOutcome::Messages(answer);
         }
+
         if self.socket.sink().is_closed() {
             PollOutcome::Never
         } else {
@@ -385,12 +404,14 @@ impl Session {
             }
             self.socket.finish();
         }
+
         drop(lifetime);
         self.changed.notify_waiters();
     }
 }
 
-/// Wakes pending requests when there is output. Ends the session when its socket closes or its client stops polling.
+/// Wakes pending requests when there is output. Ends the session when its socket closes or its
+/// client stops polling.
 async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
     let mut left_ms = session.lifetime.lock().left_ms(session.now_ms());
     let closed = loop {
@@ -405,6 +426,7 @@ async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
                 Poll::Pending
             }
         });
+
         tokio::select! {
             () = closed => break true,
             () = tokio::time::sleep(Duration::from_millis(left_ms)) => {}
@@ -414,6 +436,7 @@ async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
             break false;
         }
     };
+
     session.end(closed);
     if session.way_out.0.lock().outbox.has_message() {
         tokio::time::sleep(LINGER).await;

@@ -1,8 +1,8 @@
 //! Long-poll POSTs: passes their messages to the socket in order, with backpressure.
 //!
-//! A POST is accepted in full or ends the session with 408, because the client cannot tell how much was accepted. Every
-//! line counts, whereas Phoenix silently drops those beyond 100. A session's POSTs are read one at a time, which costs
-//! nothing because clients have only one in flight.
+//! A POST is accepted in full or ends the session with 408, because the client cannot tell how much
+//! was accepted. Every line counts, whereas Phoenix silently drops those beyond 100. A session's
+//! POSTs are read one at a time, which costs nothing because clients have only one in flight.
 
 use muster_actors::connections::handler::SocketHandler;
 use muster_protocol::limits::Tenant;
@@ -40,11 +40,11 @@ impl Session {
         );
     }
 
-    /// Passes a body's messages to the socket. Each waits until in-flight messages and queued output are within their
-    /// limits, so a flood cannot grow memory.
+    /// Passes a body's messages to the socket. Each waits until in-flight messages and queued
+    /// output are within their limits, so a flood cannot grow memory.
     ///
-    /// A POST that is not fully accepted within the window ends the session, because the client cannot tell how much
-    /// was. So does a malformed message, as on a WebSocket.
+    /// A POST that is not fully accepted within the window ends the session, because the client
+    /// cannot tell how much was. So does a malformed message, as on a WebSocket.
     pub async fn post(&self, form: BodyForm, body: &[u8]) -> Taken {
         if self.socket.sink().is_closed() {
             return Status::Gone;
@@ -65,6 +65,7 @@ impl Session {
             if number % MESSAGES_PER_YIELD == MESSAGES_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
             }
+
             if !self.may_hand_over().await {
                 return if number == 0 {
                     Status::Gone
@@ -72,6 +73,7 @@ impl Session {
                     Status::NotTaken
                 };
             }
+
             let binary;
             let message = match posted {
                 Ok(Posted::Text(text)) => decode::text(version, text, &limits),
@@ -84,6 +86,7 @@ impl Session {
                     return Status::NotTaken;
                 }
             };
+
             match message {
                 Ok(message) => self.socket.receive(&message),
                 Err(undecodable) => {
@@ -92,6 +95,7 @@ impl Session {
                 }
             }
         }
+
         Status::Ok
     }
 

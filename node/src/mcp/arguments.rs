@@ -1,4 +1,5 @@
-//! Arguments of the MCP tools. Emitting a chunk and ending a task reuse the types of REST and channels.
+//! Arguments of the MCP tools. Emitting a chunk and ending a task reuse the types of REST and
+//! channels.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::unknown_fields::read;
@@ -62,7 +63,8 @@ impl IdField for OfHiring {
     }
 }
 
-/// Reads an id from the arguments. Fails if the field is missing or not a string; a malformed id is `not_found`.
+/// Reads an id from the arguments. Fails if the field is missing or not a string; a malformed id is
+/// `not_found`.
 pub fn id<F: IdField, T: std::str::FromStr>(arguments: &str) -> Result<T, Refusal> {
     let text = read::<F>(arguments)?.text();
     text.parse().map_err(|_| Refusal::new(ErrorCode::NotFound))

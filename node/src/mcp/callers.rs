@@ -1,4 +1,5 @@
-//! The tools for whoever gives work: discovering agents, conversing, and waiting for, answering and cancelling tasks.
+//! The tools for whoever gives work: discovering agents, conversing, and waiting for, answering and
+//! cancelling tasks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -190,6 +191,7 @@ async fn discover(app: &App, caller: &Caller, arguments: &str) -> Outcome {
         filters: None,
         sort_by: SortBy::default(),
     };
+
     let agents = find(
         &app.core,
         &caller.principal,
@@ -211,12 +213,14 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
         task: TaskView<'a>,
         parts: Option<Json>,
     }
+
     let id = id::<OfTask, _>(arguments)?;
     let seconds = read::<Wait>(arguments)?
         .wait_seconds
         .unwrap_or(WAIT_SECONDS_MAX)
         .clamp(0.0, WAIT_SECONDS_MAX);
     app.core.cluster_usage.may_open_stream(&caller.principal)?;
+
     let waiting =
         app.core
             .connections
@@ -227,6 +231,7 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
         () = gone.cancelled() => {}
         () = waiting.ended().cancelled() => return Err(if app.closing.is_cancelled() { ErrorCode::Draining } else { ErrorCode::Unauthenticated }.into()),
     }
+
     let (task, _) = visible(app, caller, id).await?;
     let parts = app.core.conversations.parts_of(&task).await?;
     Ok(Json::of(&WithParts {
@@ -242,6 +247,7 @@ async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result
         .access
         .as_reader(Requester::Account(&caller.principal), id)
         .await?;
+
     let mut batches = app
         .core
         .streams
@@ -256,10 +262,12 @@ async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result
         )
         .await?
         .boxed();
+
     let may_ask = |event: &StreamEvent| match event {
         StreamEvent::Chunk { body, .. } => Header::of(body).kind == PartKind::Wait,
         other => matches!(other, StreamEvent::Joined { .. }),
     };
+
     while let Some(events) = batches.next().await {
         if events.iter().any(may_ask)
             && app
@@ -275,5 +283,6 @@ async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result
             break;
         }
     }
+
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Validates JSON-RPC messages before `rmcp` reads them, and answers those that it would reject in plain text or
-//! contrary to the protocol.
+//! Validates JSON-RPC messages before `rmcp` reads them, and answers those that it would reject in
+//! plain text or contrary to the protocol.
 
 use std::borrow::Cow;
 
@@ -164,6 +164,7 @@ pub(super) fn check(
         let sent = std::mem::replace(request.body_mut(), clean);
         request.extensions_mut().insert(AsSent(sent));
     }
+
     if kind == Kind::Call
         && let Some(arguments) = arguments(request.body())
     {
@@ -215,16 +216,19 @@ pub fn read(
             message,
         })
     };
+
     let Ok(text) = std::str::from_utf8(body) else {
         return fail(PARSE_ERROR, "the body is not UTF-8");
     };
     if deeper_than(body, depth_max) {
         return fail(PARSE_ERROR, "the JSON in the body is nested too deeply");
     }
+
     let clean = without_lone_surrogates(text);
     if serde_json::from_str::<serde::de::IgnoredAny>(&clean).is_err() {
         return fail(PARSE_ERROR, "the body is not JSON");
     }
+
     match clean.trim_start().as_bytes().first() {
         Some(b'{') => {}
         Some(b'[') => {
@@ -235,6 +239,7 @@ pub fn read(
         }
         _ => return fail(INVALID_REQUEST, "a JSON-RPC message must be an object"),
     }
+
     let kind = match serde_json::from_str::<Envelope<'_>>(&clean) {
         Ok(envelope) => classify(&envelope, generation)?,
         Err(_) => return fail(INVALID_REQUEST, "not a JSON-RPC message"),
@@ -255,6 +260,7 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
             message,
         })
     };
+
     let id_fits = envelope.id.is_none_or(|id| {
         let text = id.get();
         text.starts_with('"') || text.parse::<i64>().is_ok()
@@ -271,15 +277,18 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
             "not a JSON-RPC 2.0 message",
         );
     }
+
     let Some(method) = envelope.method.as_deref() else {
         return Ok(Kind::Other);
     };
+
     // Notifications get no response, even for unknown methods.
     let is_notice = envelope.id.is_none() && method != "initialize";
     let is_served = is_notice
         || SERVED
             .iter()
             .any(|(name, generations)| *name == method && generations.contains(&generation));
+
     match (method, generation) {
         _ if !is_served && generation == McpGeneration::Sessions => Ok(Kind::Unknown),
         _ if !is_served => refuse(
@@ -342,8 +351,8 @@ pub(super) fn no_session(refusal: &Refusal) -> Response<Body> {
     )
 }
 
-/// A JSON-RPC error with HTTP status 200, because some clients end the session on any other status. `None` if the body
-/// is not a request.
+/// A JSON-RPC error with HTTP status 200, because some clients end the session on any other status.
+/// `None` if the body is not a request.
 pub(super) fn refused_call(body: &[u8], refusal: &Refusal) -> Option<Response<Body>> {
     let message: Envelope<'_> = serde_json::from_slice(body).ok()?;
     let id = message
@@ -365,6 +374,7 @@ pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
         .message
         .as_ref()
         .map_or_else(|| reason.to_owned(), |said| format!("{reason}: {said}"));
+
     let data = refusal.response();
     with_advice(
         answer(status, &Answer::new(None, REFUSED, &message, Some(&data))),
@@ -480,6 +490,7 @@ mod tests {
         ] {
             assert_eq!(check_text(body, McpGeneration::Sessions), want, "{body}");
         }
+
         for method in ["initialize", "ping", "prompts/list"] {
             let body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
             assert_eq!(
@@ -501,6 +512,7 @@ mod tests {
             check(&mut request, McpGeneration::Sessions, 8).unwrap(),
             Kind::Call
         );
+
         assert_eq!(
             request.extensions().get::<Arguments>().unwrap().0.as_str(),
             arguments

@@ -1,5 +1,5 @@
-//! Negotiates the response format: JSON or an event stream. `rmcp` requires clients to accept both, so responses are
-//! converted here for those that accept only one.
+//! Negotiates the response format: JSON or an event stream. `rmcp` requires clients to accept both,
+//! so responses are converted here for those that accept only one.
 
 use axum::body::Body;
 use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -20,8 +20,8 @@ pub(super) enum Form {
     Events,
 }
 
-/// Picks the format from `Accept`; `None` if neither is acceptable. A client gets events only if it lists them or
-/// accepts nothing else: `*/*` suggests a simple client.
+/// Picks the format from `Accept`; `None` if neither is acceptable. A client gets events only if it
+/// lists them or accepts nothing else: `*/*` suggests a simple client.
 fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
     let said = headers
         .get_all(ACCEPT)
@@ -40,6 +40,7 @@ fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
         })
         .filter(|range| !range.is_empty())
         .collect();
+
     if headers
         .get_all(ACCEPT)
         .iter()
@@ -47,11 +48,13 @@ fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
     {
         ranges.push("*/*".to_owned());
     }
+
     let takes = |names: &[&str]| {
         names
             .iter()
             .any(|name| ranges.iter().any(|range| range == name))
     };
+
     // A GET can only be answered with an event stream.
     let only_events = method == Method::GET;
     if takes(&[EVENTS]) || only_events && takes(&["text/*", "*/*"]) {
@@ -75,7 +78,8 @@ fn is_excluded(range: &str) -> bool {
     })
 }
 
-/// Picks the format and rewrites `Accept` for rmcp. A request that accepts neither is left for rmcp to reject.
+/// Picks the format and rewrites `Accept` for rmcp. A request that accepts neither is left for rmcp
+/// to reject.
 pub(super) fn choose(method: &Method, headers: &mut HeaderMap) -> Form {
     let wanted = wanted(method, headers);
     if wanted.is_some() {
@@ -96,6 +100,7 @@ pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> 
     if !response.status().is_success() || is_stream == (form == Form::Events) {
         return response;
     }
+
     let (mut head, body) = response.into_parts();
     // The body is produced locally in memory, so only a shutdown can truncate it.
     let bytes = body
@@ -107,6 +112,7 @@ pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> 
         // An accepted notification has no body.
         return Response::from_parts(head, Body::empty());
     }
+
     let text = String::from_utf8_lossy(&bytes);
     let (kind, body) = match form {
         Form::Events => (EVENTS, format!("event: message\ndata: {text}\n\n")),
@@ -120,7 +126,8 @@ pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> 
     Response::from_parts(head, Body::from(body))
 }
 
-/// The data of the last event that has any. Each event's data is one line: JSON has its line breaks escaped.
+/// The data of the last event that has any. Each event's data is one line: JSON has its line breaks
+/// escaped.
 fn answer_in(stream: &str) -> Option<&str> {
     let data = stream
         .lines()
@@ -159,6 +166,7 @@ mod tests {
             assert_eq!(wanted(&Method::POST, &headers), to_post, "{accept}");
             assert_eq!(wanted(&Method::GET, &headers), to_get, "{accept}");
         }
+
         assert_eq!(wanted(&Method::POST, &HeaderMap::new()), json);
         let mut two = HeaderMap::new();
         two.append(ACCEPT, HeaderValue::from_static(JSON));

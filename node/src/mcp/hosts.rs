@@ -21,8 +21,8 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    /// Allows the configured names. The default is loopback names on a loopback listener, and otherwise any host,
-    /// because a DNS rebinding attacker would still lack a credential.
+    /// Allows the configured names. The default is loopback names on a loopback listener, and
+    /// otherwise any host, because a DNS rebinding attacker would still lack a credential.
     pub fn new(configured: &[String], listen: &str) -> Self {
         let on_loopback = listen
             .parse::<std::net::SocketAddr>()
@@ -32,6 +32,7 @@ impl Hosts {
             configured if configured.iter().any(|name| name.trim() == "*") => Vec::new(),
             configured => configured.iter().map(|name| normal(name)).collect(),
         };
+
         Self {
             names,
             quiet_until_ms: AtomicU64::new(0),
@@ -49,6 +50,7 @@ impl Hosts {
         if self.names.is_empty() || self.has(&normal(host)) {
             return Ok(());
         }
+
         if self.quiet_until_ms.load(Ordering::Relaxed) <= now_ms {
             self.quiet_until_ms
                 .store(now_ms + WARN_EVERY_MS, Ordering::Relaxed);
@@ -58,6 +60,7 @@ impl Hosts {
                 "rejected an MCP request whose Host header is not in `mcp.allowed_hosts`"
             );
         }
+
         let message = "the Host header is not allowed for MCP requests. The operator can add the host name to \
             `mcp.allowed_hosts`";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
@@ -77,7 +80,8 @@ impl Hosts {
     }
 }
 
-/// Normalizes a name or origin (`https://muster.example/`) to a lower-case host without the default port.
+/// Normalizes a name or origin (`https://muster.example/`) to a lower-case host without the default
+/// port.
 fn normal(name: &str) -> String {
     let name = name.trim().to_ascii_lowercase();
     let name = name
@@ -104,6 +108,7 @@ mod tests {
         let by_origin = Hosts::new(&[" https://Muster.example/ ".into()], "127.0.0.1:4000");
         let by_port = Hosts::new(&["http://muster.example:8080".into()], "127.0.0.1:4000");
         let below = Hosts::new(&["*.example".into()], "127.0.0.1:4000");
+
         for (host, loopback, name, port, wildcard) in [
             ("localhost:4000", true, false, false, false),
             ("127.0.0.1", true, false, false, false),
@@ -131,6 +136,7 @@ mod tests {
             assert_eq!((takes(&named), takes(&by_origin)), (name, name), "{host}");
             assert_eq!((takes(&by_port), takes(&below)), (port, wildcard), "{host}");
         }
+
         // HTTP/2 has the host in the request's address.
         let request = http::Request::get("https://muster.example/mcp")
             .body(())

@@ -1,8 +1,9 @@
-//! The older HTTP+SSE transport (2024-11-05): the first event of a stream names where to POST, and POSTs are answered
-//! on the stream. A session lasts as long as its stream; a client that opens another simply continues there.
+//! The older HTTP+SSE transport (2024-11-05): the first event of a stream names where to POST, and
+//! POSTs are answered on the stream. A session lasts as long as its stream; a client that opens
+//! another simply continues there.
 //!
-//! The endpoint is an absolute path, because SDKs resolve relative ones differently. A proxy that serves the node under
-//! a prefix passes it in `X-Forwarded-Prefix`.
+//! The endpoint is an absolute path, because SDKs resolve relative ones differently. A proxy that
+//! serves the node under a prefix passes it in `X-Forwarded-Prefix`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -92,6 +93,7 @@ impl LegacySessions {
         let Some(agent) = caller.principal.agent else {
             return refused(&ErrorCode::Forbidden.into());
         };
+
         if let Err(refusal) = self
             .app
             .core
@@ -100,6 +102,7 @@ impl LegacySessions {
         {
             return refused(&refusal);
         }
+
         let id = hex(&self.app.core.environment.random::<16>());
         let (inbound, from_client) = mpsc::channel::<ClientJsonRpcMessage>(MESSAGES_MAX);
         let (to_client, outbound) = mpsc::channel::<ServerJsonRpcMessage>(MESSAGES_MAX);
@@ -107,6 +110,7 @@ impl LegacySessions {
             Some(agent) => appear(&self.app, agent).await,
             None => None,
         };
+
         let session = LegacySession {
             agent,
             begun: Arc::default(),
@@ -114,6 +118,7 @@ impl LegacySessions {
             outbound: to_client.downgrade(),
         };
         self.sessions.lock().insert(id.clone(), session);
+
         let service = CancellationToken::new();
         let tools = AgentTools::new(self.app.clone(), appearance.is_some());
         spawn(tools, transport(from_client, to_client), service.clone());
@@ -121,6 +126,7 @@ impl LegacySessions {
             "event: endpoint\ndata: {}{MESSAGES_PATH}{id}\n\n",
             prefix(request.headers())
         );
+
         let stream = Stream {
             sessions: self.clone(),
             id,
@@ -154,6 +160,7 @@ impl LegacySessions {
         if request.method() != Method::POST {
             return refused(&ErrorCode::MethodNotAllowed.into());
         }
+
         let (begun, inbound, outbound) = match self.sessions.lock().get(id) {
             // Another agent's session is indistinguishable from a missing one.
             Some(session) if Some(session.agent) == caller.principal.agent => (
@@ -163,6 +170,7 @@ impl LegacySessions {
             ),
             _ => return refused(&ErrorCode::NotFound.into()),
         };
+
         match envelope::check(
             &mut request,
             McpGeneration::Sessions,
@@ -173,6 +181,7 @@ impl LegacySessions {
                 let Some(outbound) = outbound.upgrade() else {
                     return refused(&ErrorCode::NotFound.into());
                 };
+
                 let id = envelope::id(request.body());
                 let id = id.and_then(|id| serde_json::from_str::<RequestId>(id.get()).ok());
                 let error = ErrorData::new(
@@ -184,10 +193,12 @@ impl LegacySessions {
             }
             Ok(_) => {}
         }
+
         let (parts, body) = request.into_parts();
         let Ok(mut message) = serde_json::from_slice::<ClientJsonRpcMessage>(&body) else {
             return unreadable();
         };
+
         // Held until the message is queued, so that nothing overtakes the opening message.
         let mut begun = begun.lock();
         if !*begun && begins(&message) {
@@ -199,6 +210,7 @@ impl LegacySessions {
             }
             *begun = true;
         }
+
         // Attach the request head, as Streamable HTTP does.
         sent_with(&mut message, parts);
         taken(inbound.try_send(message))
@@ -211,8 +223,8 @@ fn begins(message: &ClientJsonRpcMessage) -> bool {
         if matches!(inner.request, ClientRequest::PingRequest(_) | ClientRequest::DiscoverRequest(_)))
 }
 
-/// Whether the client assumes an initialised session: the message is not `initialize`, and lacks the per-request
-/// protocol version used from 2026-07-28 on.
+/// Whether the client assumes an initialised session: the message is not `initialize`, and lacks
+/// the per-request protocol version used from 2026-07-28 on.
 fn is_resumed(message: &ClientJsonRpcMessage) -> bool {
     match message {
         ClientJsonRpcMessage::Request(inner) => {
@@ -247,8 +259,8 @@ fn transport(from_client: FromClient, to_client: ToClient) -> impl Transport<Rol
     )
 }
 
-/// Serves a session in its own task. Generic, because the compiler cannot prove the `rmcp` future `Send` for the
-/// concrete transport.
+/// Serves a session in its own task. Generic, because the compiler cannot prove the `rmcp` future
+/// `Send` for the concrete transport.
 pub(super) fn spawn<S: ServerHandler, T: Transport<RoleServer> + 'static>(
     handler: S,
     transport: T,

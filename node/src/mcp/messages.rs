@@ -113,6 +113,7 @@ pub(super) async fn call(
         "acknowledge_message" => Verdict::Acknowledged,
         _ => Verdict::rejected(read::<Rejection>(arguments)?.reason, &app.config.limits)?,
     };
+
     let agent = caller.acting()?.id;
     let message = id::<OfMessage, _>(arguments)?;
     let (reply, answer) = Reply::channel();
@@ -139,6 +140,7 @@ async fn wait(
         .unwrap_or(MESSAGES_DEFAULT)
         .min(app.config.limits.mailbox_window_max)
         .max(1);
+
     app.core.cluster_usage.may_open_stream(&caller.principal)?;
     let waiting =
         app.core
@@ -146,18 +148,22 @@ async fn wait(
             .waiting(&caller.principal, "messages", app.closing.child_token());
     let mut deadline = std::pin::pin!(tokio::time::sleep(Duration::from_secs_f64(seconds)));
     let receiver = app.core.mailboxes.receiver(agent).await;
+
     loop {
         let now_ms = app.core.environment.monotonic_ms();
         let permit = app
             .admission
             .store_permit(caller.principal.tenant, Some(0), now_ms)
             .await?;
-        // The deadline must not cancel a fetch, which may have used up a message that is sent at most once.
+
+        // The deadline must not cancel a fetch, which may have used up a message that is sent at
+        // most once.
         let messages = receiver.fetch(limit).await?;
         drop(permit);
         if !messages.is_empty() {
             return Ok(messages);
         }
+
         tokio::select! {
             biased;
             () = waiting.ended().cancelled() => {

@@ -1,8 +1,9 @@
-//! MCP for agents: Streamable HTTP at `/mcp` (with sessions up to protocol version 2025-11-25, without in 2026-07-28),
-//! and the older HTTP+SSE transport at `/mcp/sse`. `/mcp/tools/<targets>` is a door with one tool for each target.
+//! MCP for agents: Streamable HTTP at `/mcp` (with sessions up to protocol version 2025-11-25,
+//! without in 2026-07-28), and the older HTTP+SSE transport at `/mcp/sse`. `/mcp/tools/<targets>`
+//! is a door with one tool for each target.
 //!
-//! The `rmcp` crate implements the protocol. This module adds authentication, origin and host checks, JSON-RPC errors,
-//! and session ownership and expiry.
+//! The `rmcp` crate implements the protocol. This module adds authentication, origin and host
+//! checks, JSON-RPC errors, and session ownership and expiry.
 
 pub mod arguments;
 mod callers;
@@ -94,6 +95,7 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
             mcp.serve(Request::from_parts(head, body), endpoint).await
         }))
     };
+
     // Tool calls take their own store permits.
     targets::routes(routes, &mcp)
         .area(
@@ -115,7 +117,9 @@ impl Mcp {
         runtime::spawn(replay.clone().forget_erased(app.core.erased.subscribe()));
         let mut manager = LocalSessionManager::default().with_event_store(replay);
         manager.session_config = SessionConfig::default();
-        // rmcp does not count an open event stream as activity, so `Sessions` expires idle sessions instead.
+
+        // rmcp does not count an open event stream as activity, so `Sessions` expires idle sessions
+        // instead.
         manager.session_config.keep_alive = None;
         let manager = Arc::new(manager);
         let tools_app = app.clone();
@@ -124,6 +128,7 @@ impl Mcp {
             manager.clone(),
             service_config(&app),
         );
+
         let sessions = Sessions::new(app.clone(), manager);
         let hosts = Hosts::new(&app.config.mcp.allowed_hosts, &app.config.http.listen);
         Self {
@@ -158,6 +163,7 @@ impl Mcp {
             Endpoint::LegacyMessages => return self.legacy.post(request, &caller).await,
             Endpoint::Streamable => {}
         }
+
         let generation = generation_of(request.headers());
         let method = request.method().clone();
         let form = form::choose(&method, request.headers_mut());
@@ -170,7 +176,8 @@ impl Mcp {
         form::fit(response, form).await
     }
 
-    /// Classifies a Streamable HTTP request and finds its session. The error is the response to send.
+    /// Classifies a Streamable HTTP request and finds its session. The error is the response to
+    /// send.
     async fn streamable(
         &self,
         request: &mut Request<Bytes>,
@@ -181,6 +188,7 @@ impl Mcp {
         if generation == McpGeneration::Stateless && request.method() != Method::POST {
             return refuse(ErrorCode::MethodNotAllowed);
         }
+
         let kind = if request.method() == Method::POST {
             envelope::check(request, generation, self.app.config.limits.json_depth_max)?
         } else {
@@ -200,6 +208,7 @@ impl Mcp {
             let found = self.sessions.find(&id, caller, request).await;
             session = Some(found.map_err(|refusal| Box::new(envelope::no_session(&refusal)))?);
         }
+
         // Check the limit before opening a session or stream.
         let stays = kind == Kind::Initialize || request.method() == Method::GET;
         if stays {
@@ -209,6 +218,7 @@ impl Mcp {
                 .may_open_stream(&caller.principal)
                 .map_err(|refusal| Box::new(refused(&refusal)))?;
         }
+
         Ok((kind, session))
     }
 
@@ -224,6 +234,7 @@ impl Mcp {
         if kind == Kind::Initialize {
             request.extensions_mut().insert(opened.clone());
         }
+
         let id = request
             .headers()
             .get(SESSION_ID)
@@ -236,6 +247,7 @@ impl Mcp {
         {
             request.headers_mut().insert(SESSION_ID, inner);
         }
+
         let method = request.method().clone();
         let mut response = self
             .service
@@ -252,15 +264,18 @@ impl Mcp {
         {
             response.headers_mut().insert(SESSION_ID, id);
         }
+
         if let (&Method::DELETE, true, Some(id)) = (&method, response.status().is_success(), id) {
             self.sessions.close(&id).await;
             // rmcp returns 202, which clients treat as a failure.
             response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NO_CONTENT;
         }
+
         if method == Method::POST {
             response = form::fit(response, form).await;
         }
+
         // Only the long-lived GET stream shows that the client is still present.
         let follows = method == Method::GET;
         self.ends_with_credential(response, caller, session.filter(|_| follows).as_ref())
@@ -276,6 +291,7 @@ impl Mcp {
         if self.app.origins.allows(origin) {
             return Ok(());
         }
+
         let message = "the page's Origin is not allowed. The operator can add the origin to the setting `http.origins`";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
@@ -296,6 +312,7 @@ impl Mcp {
             .get::<Origin>()
             .cloned()
             .ok_or_else(|| refuse(&ErrorCode::Internal.into()))?;
+
         let choice = request
             .headers()
             .get("x-agent-id")
@@ -308,6 +325,7 @@ impl Mcp {
             }
             refuse(&refusal)
         })?;
+
         caller.acting().map_err(|refusal| refuse(&refusal))?;
         caller
             .principal
@@ -329,12 +347,15 @@ impl Mcp {
             let Some(answer) = call else {
                 return Err(refuse(&refusal));
             };
+
             let form = form::choose(&Method::POST, request.headers_mut());
             return Err(Box::new(form::fit(answer, form).await));
         }
+
         if self.app.core.is_draining() {
             return Err(refuse(&ErrorCode::Draining.into()));
         }
+
         request.extensions_mut().insert(caller.clone());
         Ok((request, caller))
     }
@@ -349,6 +370,7 @@ impl Mcp {
         if !form::is_stream(response.headers()) {
             return response;
         }
+
         let (mut head, body) = response.into_parts();
         let open = session.map(Session::open_stream);
         let events = events_in(body, open);

@@ -33,12 +33,14 @@ fn waiting_arguments(mut more: Value) -> Value {
         "default": { "description": "The answer to use if the question expires." },
         "to": { "type": "string", "enum": ["client", "owner"] },
     });
+
     more["attempt"] = attempt();
     more["questions"] = json!({
         "type": "array",
         "description": "Questions for the client. Read the answers with get_history.",
         "items": { "type": "object", "required": ["id", "kind"], "properties": question },
     });
+
     more["expires_ms"] = json!({ "type": "integer" });
     more["checkpoint"] = json!({ "description": "Any JSON value, which the next attempt gets." });
     task_arguments(&more)
@@ -142,6 +144,7 @@ pub(super) async fn call(
                 lease_ms: Some(LEASE_MS),
                 ..WorkRequest::default()
             };
+
             let jobs = claim_for(app, caller, &request, gone, false).await?;
             match jobs.first() {
                 Some(job) => app.core.tasks.assignments.of_claim(job).await?,

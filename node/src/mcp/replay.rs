@@ -50,6 +50,7 @@ impl Replay {
                 Err(RecvError::Lagged(_)) => None,
                 Err(RecvError::Closed) => return,
             };
+
             for event in &mut self.kept.lock().events {
                 if ids
                     .as_ref()
@@ -89,6 +90,7 @@ impl EventStore for Replay {
         if bytes > EVENT_BYTES_MAX {
             return Ok(id);
         }
+
         let subjects = ids_in(&text).collect();
         let mut message = event.clone();
         message.event_id = Some(id.clone());
@@ -101,12 +103,14 @@ impl EventStore for Replay {
             subjects,
             bytes,
         });
+
         while kept.events.len() > EVENTS_MAX || kept.bytes > BYTES_MAX {
             let Some(oldest) = kept.events.pop_front() else {
                 break;
             };
             kept.bytes -= oldest.bytes;
         }
+
         Ok(id)
     }
 

@@ -1,11 +1,14 @@
-//! Continues MCP sessions after a restart. Clients should initialise again on 404, but most keep their session id.
+//! Continues MCP sessions after a restart. Clients should initialise again on 404, but most keep
+//! their session id.
 //!
-//! The id names the process and includes a hash of the agent. Once that process is gone, any node adopts the session as
-//! if `initialize` had been sent, so nothing needs storing. Requests for a session on another live node are not
-//! forwarded: they get 404, so load balancers must route MCP sessions by credential.
+//! The id names the process and includes a hash of the agent. Once that process is gone, any node
+//! adopts the session as if `initialize` had been sent, so nothing needs storing. Requests for a
+//! session on another live node are not forwarded: they get 404, so load balancers must route MCP
+//! sessions by credential.
 //!
-//! `initialize` always starts a new session, because clients send it with a stale id. On HTTP+SSE, where clients reopen
-//! the stream by themselves, a session that does not start with `initialize` is treated as initialised.
+//! `initialize` always starts a new session, because clients send it with a stale id. On HTTP+SSE,
+//! where clients reopen the stream by themselves, a session that does not start with `initialize`
+//! is treated as initialised.
 
 use std::sync::Arc;
 
@@ -62,6 +65,7 @@ impl Ids {
         let Some((process, shown, inner)) = parts(id) else {
             return false;
         };
+
         let members = self.cluster.members();
         let members = members.borrow();
         let lives = |process: &str| {
@@ -89,13 +93,14 @@ fn parts(id: &str) -> Option<(&str, &str, &str)> {
         text.bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))
     };
+
     let fits =
         process.len() == MARK_CHARS && owner.len() == MARK_CHARS && inner.len() == INNER_CHARS;
     (fits && is_hex(id)).then_some((process, owner, inner))
 }
 
-/// Binds an id to its agent. No secret is needed: an agent that forges its own id gains no more than `initialize` would
-/// give it.
+/// Binds an id to its agent. No secret is needed: an agent that forges its own id gains no more
+/// than `initialize` would give it.
 fn owner(process: &str, inner: &str, agent: AgentId) -> String {
     mark(format!("{process}-{inner}-{agent}").as_bytes())
 }

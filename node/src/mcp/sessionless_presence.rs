@@ -1,4 +1,5 @@
-//! Presence for sessionless MCP clients: each request keeps its agent online for a socket's idle timeout.
+//! Presence for sessionless MCP clients: each request keeps its agent online for a socket's idle
+//! timeout.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,8 +41,8 @@ pub(super) async fn appear(app: &App, agent: AgentId) -> Option<OnlineGuard> {
     Some(appearance)
 }
 
-/// The agent that a request shows as online, if the agent uses its own key. A user acting in the agent's name does not
-/// show that the agent is running.
+/// The agent that a request shows as online, if the agent uses its own key. A user acting in the
+/// agent's name does not show that the agent is running.
 pub(super) fn shows(principal: &Principal) -> Option<AgentId> {
     principal.agent.filter(|_| principal.user.is_none())
 }
@@ -58,6 +59,7 @@ impl SessionlessPresence {
         let Some(agent) = shows(principal) else {
             return;
         };
+
         let heard_at_ms = self.app.core.environment.monotonic_ms();
         {
             let mut lately = self.lately.lock();
@@ -66,9 +68,11 @@ impl SessionlessPresence {
                 sign.principal = principal.clone();
                 return;
             }
+
             if lately.len() >= NOTED_MAX {
                 return;
             }
+
             let sign = Sign {
                 principal: principal.clone(),
                 heard_at_ms,
@@ -76,6 +80,7 @@ impl SessionlessPresence {
             };
             lately.insert(principal.credential, sign);
         }
+
         let appearance = appear(&self.app, agent).await;
         let mut lately = self.lately.lock();
         let Some(appearance) = appearance else {
@@ -83,6 +88,7 @@ impl SessionlessPresence {
             lately.remove(&principal.credential);
             return;
         };
+
         if let Some(sign) = lately.get_mut(&principal.credential) {
             sign.appearance = Some(appearance);
         }

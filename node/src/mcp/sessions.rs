@@ -1,8 +1,9 @@
 //! MCP sessions: ownership, expiry, and their effect on presence.
 //!
-//! A session keeps its agent online while it has an event stream open or had a request within a socket's idle timeout.
-//! The session itself lasts longer (`limits.mcp_session_idle_ms`). Sessionless requests and HTTP+SSE streams count only
-//! under the agent's own key: a user acting in its name does not show that it is running.
+//! A session keeps its agent online while it has an event stream open or had a request within a
+//! socket's idle timeout. The session itself lasts longer (`limits.mcp_session_idle_ms`).
+//! Sessionless requests and HTTP+SSE streams count only under the agent's own key: a user acting in
+//! its name does not show that it is running.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -63,7 +64,8 @@ impl Connection for Session {
 }
 
 impl Session {
-    /// `None` unless the caller acts as an agent. `is_shown`: the transport already keeps the agent online.
+    /// `None` unless the caller acts as an agent. `is_shown`: the transport already keeps the agent
+    /// online.
     pub async fn open(app: &Arc<App>, caller: &Caller, is_shown: bool) -> Option<Arc<Self>> {
         let session = Arc::new(Self {
             app: app.clone(),
@@ -74,10 +76,12 @@ impl Session {
             heard_at_ms: AtomicU64::new(app.core.environment.monotonic_ms()),
             registered: OnceLock::new(),
         });
+
         app.metrics.mcp_sessions.inc();
         if !is_shown {
             session.appear().await;
         }
+
         let weak: Weak<Self> = Arc::downgrade(&session);
         let _once = session
             .registered
@@ -169,6 +173,7 @@ impl Sessions {
             ended: Cache::new(ENDED_MAX),
             signs,
         });
+
         let looked_after = sessions.clone();
         runtime::spawn(async move {
             let mut timer = tokio::time::interval(Duration::from_secs(1));
@@ -222,6 +227,7 @@ impl Sessions {
         if !is_left {
             return Err(ErrorCode::NotFound.into());
         }
+
         self.app
             .core
             .cluster_usage
@@ -229,6 +235,7 @@ impl Sessions {
         let sessions = self.clone();
         let id = id.to_owned();
         let head = request.clone().into_parts().0;
+
         // Spawned, so that a disconnect cannot leave a half-initialised session.
         let taken = span::spawn(async move {
             let beginning = sessions
@@ -244,6 +251,7 @@ impl Sessions {
             sessions.beginning.lock().remove(&id);
             session
         });
+
         taken
             .await
             .ok()
@@ -259,6 +267,7 @@ impl Sessions {
         if self.ended.get(id).is_some() {
             return None;
         }
+
         let inner: SessionId = inner(id)?.into();
         let version = head
             .headers
@@ -267,12 +276,14 @@ impl Sessions {
         let version = version.unwrap_or(VERSION_DEFAULT).to_owned();
         let opened = Opened::default();
         head.extensions.insert(opened.clone());
+
         let opening = opening(&version, head)?;
         let RestoreOutcome::Restored(transport) =
             self.manager.restore_session(inner.clone()).await.ok()?
         else {
             return None;
         };
+
         legacy::spawn(
             AgentTools::new(self.app.clone(), false),
             transport,
@@ -283,6 +294,7 @@ impl Sessions {
             self.close(id).await;
             return None;
         };
+
         self.live.lock().insert(id.to_owned(), session.clone());
         Some(session.clone())
     }
@@ -299,7 +311,8 @@ impl Sessions {
         }
     }
 
-    /// Ends sessions that expired or lost their credential, and takes agents offline after a socket's idle timeout.
+    /// Ends sessions that expired or lost their credential, and takes agents offline after a
+    /// socket's idle timeout.
     async fn expire_idle(&self) {
         let limits = &self.app.config.limits;
         let now_ms = self.app.core.environment.monotonic_ms();
@@ -312,6 +325,7 @@ impl Sessions {
                 drop(session.appearance.lock().take());
             }
         }
+
         for id in over {
             self.close(&id).await;
         }

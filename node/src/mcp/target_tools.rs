@@ -54,6 +54,7 @@ impl Caller {
                 .await;
             found.map_err(|refusal| refusal.named(mcp::tool_name(target)))?;
         }
+
         Ok(())
     }
 
@@ -145,6 +146,7 @@ async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Re
         };
         return client.answer_open(task.id, None, answer).await;
     }
+
     let turn = match schema_of(client, target).await? {
         Some(schema) => mcp::typed_turn(sent, &schema),
         None => arguments.turn(),
@@ -152,6 +154,7 @@ async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Re
     let Some(name) = &arguments.conversation else {
         return client.send_alone(&Target::of(target), turn).await;
     };
+
     client.conversation(name, "conversation")?;
     Ok(client.send(&Target::of(target), name, turn).await?.0)
 }
@@ -174,6 +177,7 @@ async fn call(
         )
         .await
     };
+
     let output = match Following::new(client.clone(), start, Silent)
         .wait(deadline)
         .await
@@ -187,6 +191,7 @@ async fn call(
         }
         output => output?,
     };
+
     if has_tasks
         && output
             .ending()
@@ -203,6 +208,7 @@ async fn call(
             return created(&task);
         }
     }
+
     Ok(CallToolResponse::Complete(typed(&mcp::result(
         id, &output,
     ))?))

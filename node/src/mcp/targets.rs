@@ -1,4 +1,5 @@
-//! The transport of `/mcp/tools/<targets>`. It has no sessions in any version of the protocol, so any node serves any request.
+//! The transport of `/mcp/tools/<targets>`. It has no sessions in any version of the protocol, so
+//! any node serves any request.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ use crate::rest::realtime::answer::OwnForm;
 type Service = StreamableHttpService<TargetTools, NeverSessionManager>;
 
 pub(super) fn routes(routes: Routes, mcp: &Arc<Mcp>) -> Routes {
-    // A drain must not cut rmcp's responses: each call ends by itself then, and tells its client how to go on.
+    // A drain must not cut rmcp's responses: each call ends by itself then, and tells its client
+    // how to go on.
     let config = service_config(&mcp.app)
         .with_legacy_session_mode(false)
         .with_cancellation_token(CancellationToken::new());
@@ -49,6 +51,7 @@ pub(super) fn routes(routes: Routes, mcp: &Arc<Mcp>) -> Routes {
             .filter(|target| !target.is_empty())
             .map(str::to_owned)
             .collect();
+
         let caller = Caller {
             client: Arc::new(client),
             targets,
@@ -58,6 +61,7 @@ pub(super) fn routes(routes: Routes, mcp: &Arc<Mcp>) -> Routes {
         response.extensions_mut().insert(OwnForm);
         Ok::<_, Refused>(response)
     };
+
     routes
         .area(
             "mcp-tools",
@@ -81,6 +85,7 @@ async fn serve(
         .targets
         .iter()
         .try_for_each(|target| client.target(target).map(drop))?;
+
     let generation = if generation_of(request.headers()) == McpGeneration::Stateless {
         McpGeneration::Tasks
     } else {
@@ -98,15 +103,18 @@ async fn serve(
         Ok(kind) => kind,
         Err(response) => return Ok(*response),
     };
+
     if kind == Kind::Initialize {
         caller.require_targets().await?;
     }
+
     // The request's shares are not held while a call waits.
     let arguments = std::mem::take(request.extensions_mut()).remove::<envelope::Arguments>();
     request
         .extensions_mut()
         .insert((caller, arguments, Span::current()));
     request.headers_mut().remove(SESSION_ID);
+
     let response = form::fit(
         service.handle(request.map(Full::new)).await.map(Body::new),
         form,
@@ -115,6 +123,7 @@ async fn serve(
     if !form::is_stream(response.headers()) {
         return Ok(response);
     }
+
     let mut response =
         response.map(|body| Body::from_stream(events_in(body, ()).map(Ok::<_, Infallible>)));
     event_stream::set_headers(response.headers_mut());

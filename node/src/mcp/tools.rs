@@ -231,6 +231,7 @@ impl AgentTools {
                 None,
             ));
         }
+
         Ok(caller)
     }
 
@@ -248,6 +249,7 @@ impl AgentTools {
                 panic!("crash drill");
             }
         }
+
         let entry = entries().find(|entry| entry.name == name)?;
         if let Err(refusal) = caller.principal.require(if entry.changes {
             Scope::Write
@@ -256,6 +258,7 @@ impl AgentTools {
         }) {
             return Some(Err(refusal.into()));
         }
+
         // As over REST, a tool that waits or has a rate of its own takes no store permit.
         let admission = &self.app.admission;
         let tenant = caller.principal.tenant;
@@ -276,6 +279,7 @@ impl AgentTools {
                 }
             }
         };
+
         let outcome = match name {
             "task_emit_chunk" => self.emit_chunk(caller, arguments).await,
             "list_my_tasks" => self.list_tasks(caller, arguments).await,
@@ -293,6 +297,7 @@ impl AgentTools {
             }
             _ => Box::pin(queues::call(&self.app, caller, name, arguments, gone)).await,
         };
+
         if let Err(Refused(refusal)) = &outcome
             && ["complete_task", "fail_task"].contains(&name)
             && let Ok(task) = id::<OfTask, _>(arguments)
@@ -303,12 +308,14 @@ impl AgentTools {
                 .calls
                 .note_refusal(&caller.principal, task, refusal);
         }
+
         if let (Ok(answer), Some(share)) = (&outcome, share) {
-            // The answer is sent twice, as text and as structured content. The permit bounds the answers that wait
-            // here.
+            // The answer is sent twice, as text and as structured content. The permit bounds the
+            // answers that wait here.
             let bytes = 2 * answer.as_bytes().len();
             admission.reserve_answer(tenant, bytes, share).await;
         }
+
         Some(outcome)
     }
 
@@ -327,6 +334,7 @@ impl AgentTools {
             limit,
             cursor,
         } = read(arguments)?;
+
         let limits = &self.app.config.limits;
         let limit = limit
             .unwrap_or(limits.page_items_default)
@@ -338,6 +346,7 @@ impl AgentTools {
             provider: caller.principal.agent,
             ..TaskFilter::default()
         };
+
         let page = self
             .app
             .core
@@ -352,6 +361,7 @@ impl AgentTools {
                 .request(&self.app)?,
             )
             .await?;
+
         let page = self.app.core.tasks.queries.with_inputs(page).await?;
         let tasks = page.items.iter().map(|task| task.view()).collect();
         Ok(Json::of(&Listed {
@@ -484,6 +494,7 @@ impl ServerHandler for AgentTools {
         ) {
             let _once = opened.0.set(session.clone());
         }
+
         *self.session.lock() = session;
         context.peer.set_peer_info(request.clone());
         self.negotiate_initialize(&request)
@@ -514,9 +525,11 @@ impl ServerHandler for AgentTools {
             .extensions
             .get::<http::request::Parts>()
             .map(|parts| &parts.extensions);
+
         // Use the raw arguments: rmcp's parsed tree loses key order and duplicate keys.
         let arguments = sent.and_then(|sent| sent.get::<Arguments>()).cloned();
         let arguments = arguments.map_or_else(Json::empty_object, |arguments| arguments.0);
+
         // Only chunks keep lone surrogates, because the other half may be in the next chunk.
         let as_sent = sent
             .filter(|_| request.name == "task_emit_chunk")
@@ -531,11 +544,13 @@ impl ServerHandler for AgentTools {
             &context.ct,
             sent.and_then(|sent| sent.get()),
         );
+
         let span: Span = sent
             .and_then(|sent| sent.get())
             .copied()
             .unwrap_or_default();
         let span = span.with_trace(context.meta.get_traceparent().and_then(TraceParent::parse));
+
         // rmcp sends no response when a handler panics.
         let outcome = span
             .instrument(Box::pin(contained(call)))

@@ -1,4 +1,5 @@
-//! An S3-compatible bucket. Each piece of a file is an object of its own, so a cut upload leaves no hidden parts.
+//! An S3-compatible bucket. Each piece of a file is an object of its own, so a cut upload leaves no
+//! hidden parts.
 
 mod settings;
 mod transport;
@@ -20,7 +21,8 @@ use rustls::RootCertStore;
 use self::transport::{RequestError, Transport};
 use crate::config::{self, FilesConfig};
 
-/// A client waits for each request, so the retries end much sooner than the library's default of three minutes.
+/// A client waits for each request, so the retries end much sooner than the library's default of
+/// three minutes.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(250),
@@ -44,7 +46,8 @@ fn unavailable(error: object_store::Error) -> StoreError {
     })
 }
 
-/// Turns a missing object into `None`. Any other 404, such as that of a missing bucket, stays an error.
+/// Turns a missing object into `None`. Any other 404, such as that of a missing bucket, stays an
+/// error.
 fn optional<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -66,6 +69,7 @@ impl S3Bucket {
         let Some(name) = &files.bucket else {
             return Ok(None);
         };
+
         let client = settings::builder(name, files, &config::environment()?)?
             .with_http_connector(Transport(Connector::new(roots())))
             .with_retry(RETRIES)
@@ -74,12 +78,14 @@ impl S3Bucket {
             .with_disable_bulk_delete(true)
             .build()
             .map_err(|error| ConfigError(format!("files.bucket: {error}")))?;
+
         let name_prefix = files
             .prefix
             .rsplit('/')
             .next()
             .unwrap_or_default()
             .to_owned();
+
         Ok(Some(Self {
             client,
             name_prefix,

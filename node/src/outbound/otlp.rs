@@ -1,5 +1,5 @@
-//! Sends the requests of the OTLP exporter, which runs on a thread without a runtime, and logs what the receiver
-//! does not take.
+//! Sends the requests of the OTLP exporter, which runs on a thread without a runtime, and logs what
+//! the receiver does not take.
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -52,12 +52,14 @@ impl HttpClient for OtlpClient {
         let timeout = self.timeout;
         let exchange = async move {
             let (head, body) = connector.send(request).await?.into_parts();
-            // The spans have arrived, so an answer that cannot be read is no reason to send them again.
+            // The spans have arrived, so an answer that cannot be read is no reason to send them
+            // again.
             let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX)
                 .await
                 .unwrap_or_default();
             Ok::<_, io::Error>(Response::from_parts(head, body))
         };
+
         let sent = self
             .runtime
             .spawn(async move { tokio::time::timeout(timeout, exchange).await? })
@@ -74,11 +76,13 @@ impl HttpClient for OtlpClient {
     }
 }
 
-/// Whether the receiver has taken every span. The body of an error is left out, since it may repeat a credential.
+/// Whether the receiver has taken every span. The body of an error is left out, since it may repeat
+/// a credential.
 fn accepted(response: &Response<Bytes>) -> Result<(), String> {
     if !response.status().is_success() {
         return Err(response.status().to_string());
     }
+
     if response
         .headers()
         .get(CONTENT_TYPE)
@@ -86,11 +90,13 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
     {
         return Err("the endpoint returned a web page, so it is not an OTLP receiver. Check `OTEL_EXPORTER_OTLP_ENDPOINT`".into());
     }
+
     let answer = ExportTraceServiceResponse::decode(response.body().clone()).unwrap_or_default();
     let partial = answer.partial_success.unwrap_or_default();
     if partial.rejected_spans == 0 && partial.error_message.is_empty() {
         return Ok(());
     }
+
     let reason = cut_middle(&partial.error_message, REASON_CHARS_MAX);
     Err(format!(
         "the endpoint rejected {} spans: {reason}",
@@ -118,6 +124,7 @@ mod tests {
             Ok(()),
             "an empty partial_success"
         );
+
         assert_eq!(answer(200, "application/json", b"{}"), Ok(()));
         for (outcome, expected) in [
             (

@@ -1,8 +1,8 @@
 //! Calls the URLs that users name: delivers webhooks, and fetches the keys of identity providers.
 //!
-//! The host name is resolved once and the connection goes to a checked address, so DNS rebinding cannot bypass the
-//! check. Redirects and proxy variables are ignored. The response head decides the outcome; the body is read briefly
-//! and discarded.
+//! The host name is resolved once and the connection goes to a checked address, so DNS rebinding
+//! cannot bypass the check. Redirects and proxy variables are ignored. The response head decides
+//! the outcome; the body is read briefly and discarded.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -41,7 +41,8 @@ const ANSWER_BYTES_MAX: usize = 4 * 1024;
 const ANSWER_HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Addresses of one name that are tried.
 const ADDRESSES_MAX: usize = 4;
-/// How long a response body is drained. A receiver that is cut off while writing may conclude that it failed.
+/// How long a response body is drained. A receiver that is cut off while writing may conclude that
+/// it failed.
 const REST_TIMEOUT: Duration = Duration::from_millis(500);
 /// DNS timeout when a webhook is created. After a timeout, the name is checked only at delivery.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,6 +103,7 @@ impl WebhookClient {
         if found.is_empty() {
             return Err("the host's name cannot be resolved".to_owned());
         }
+
         if found.iter().all(|address| self.may_call(address.ip())) {
             Ok(found)
         } else {
@@ -109,7 +111,8 @@ impl WebhookClient {
         }
     }
 
-    /// Tries each address with a share of the timeout, so that an unresponsive one does not block the next.
+    /// Tries each address with a share of the timeout, so that an unresponsive one does not block
+    /// the next.
     async fn reach(
         &self,
         target: &Target,
@@ -135,6 +138,7 @@ impl WebhookClient {
         if !target.is_tls {
             return Ok(Box::new(stream));
         }
+
         let name = ServerName::try_from(target.host.clone())
             .map_err(|_| "the host name is not valid for TLS")?;
         let stream = self
@@ -155,11 +159,13 @@ impl WebhookClient {
                 .body(Full::default());
             let mut addresses = self.addresses(&target).await?;
             addresses.truncate(ADDRESSES_MAX);
+
             let stream = self.reach(&target, &addresses, self.timeout).await?;
             let mut answer = exchange(stream, request.map_err(|_| "not a URL")?).await?;
             if answer.status != StatusCode::OK {
                 return Err(format!("the server returned the status {}", answer.status));
             }
+
             let read = axum::body::to_bytes(axum::body::Body::new(answer.body), bytes_max);
             with_connection(read, &mut answer.connection)
                 .await
@@ -180,7 +186,9 @@ impl WebhookClient {
         let target = Target::parse(&webhook.url)?;
         let request = request(&target, webhook, delivery, at)?;
         let mut addresses = self.addresses(&target).await?;
-        // Each further try begins at the next one: the one before may take connections and answer none.
+
+        // Each further try begins at the next one: the one before may take connections and answer
+        // none.
         let first = delivery.attempts as usize % addresses.len();
         addresses.rotate_left(first);
         addresses.truncate(ADDRESSES_MAX);
@@ -191,6 +199,7 @@ impl WebhookClient {
                     .to_owned(),
             );
         }
+
         exchange(stream, request).await
     }
 }
@@ -223,10 +232,12 @@ impl Target {
             Some(scheme) if *scheme == Scheme::HTTP => false,
             _ => return Err("must begin with https:// or http://".to_owned()),
         };
+
         let authority = uri.authority().ok_or("must include a host")?;
         if authority.as_str().contains('@') {
             return Err("must not contain a user name or password".to_owned());
         }
+
         let name = authority.host();
         let host = name
             .trim_start_matches('[')
@@ -235,6 +246,7 @@ impl Target {
         if host.is_empty() {
             return Err("must include a host".to_owned());
         }
+
         let port = match authority.as_str().strip_prefix(name).unwrap_or_default() {
             "" if is_tls => 443,
             "" => 80,
@@ -249,8 +261,9 @@ impl Target {
                     .to_owned(),
             );
         }
-        // What the resolver of the system takes for an address though it is not written like one (127.1, 0x7f000001) is
-        // looked at once it is resolved, like any name.
+
+        // What the resolver of the system takes for an address though it is not written like one
+        // (127.1, 0x7f000001) is looked at once it is resolved, like any name.
         let host = host.to_owned();
         Ok(Self {
             uri,
@@ -367,6 +380,7 @@ fn wait_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u6
     {
         return None;
     }
+
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         // More than fits is long.
@@ -376,6 +390,7 @@ fn wait_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u6
                 .saturating_mul(1_000),
         );
     }
+
     let until = httpdate::parse_http_date(text)
         .ok()?
         .duration_since(UNIX_EPOCH)

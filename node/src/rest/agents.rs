@@ -1,7 +1,7 @@
 //! Agents over REST: registration, updates and public keys.
 //!
-//! Only the operator can restore a replaced public key. The signed statement of a key change names just the new key, so
-//! anyone could replay it if the old key were in force again.
+//! Only the operator can restore a replaced public key. The signed statement of a key change names
+//! just the new key, so anyone could replay it if the old key were in force again.
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::storage::RECORD_BYTES;
@@ -72,11 +72,13 @@ pub async fn register(
         }
         return add(&app, new, Some(user), Some(credential.maker())).await;
     }
+
     if !app.config.accounts.open_registration {
         let message = "registration requires a user token, because `accounts.open_registration` is false. The \
             operator can create a token with `muster user create` and `muster token create`";
         return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
     }
+
     app.may_register(origin.address)?;
     add(&app, new, None, None).await
 }
@@ -106,6 +108,7 @@ pub async fn add(
     let is_found = new.agent.visible_to.is_some();
     let takes_work = new.agent.takes_work_from.is_some();
     let mut agent = new.agent.into_agent(id, owner, now, &app.config.limits)?;
+
     // Audiences that the request omits get the configured default.
     if !is_found {
         agent.visible_to = app.config.accounts.new_agents.into();
@@ -113,6 +116,7 @@ pub async fn add(
     if !takes_work {
         agent.takes_work_from = app.config.accounts.new_agents.into();
     }
+
     app.core
         .versions
         .check_declared(&Version::list(&agent.protocol_versions), now)?;
@@ -120,6 +124,7 @@ pub async fn add(
         .quotas
         .admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len())
         .await?;
+
     let terms = Terms {
         made_by,
         ..Terms::default()
@@ -132,6 +137,7 @@ pub async fn add(
         .agents
         .create(agent.clone(), credential, secret.hash())
         .await;
+
     created.map_err(|error| match error {
         StoreError::AlreadyExists => Refused(Refusal::field(
             ErrorCode::AlreadyExists,
@@ -140,6 +146,7 @@ pub async fn add(
         )),
         other => maker_ended(other, limit!(app.config.limits, agents_per_user_max)),
     })?;
+
     Answer::created(&Registered {
         agent: AgentView::new(&agent, false, true),
         api_key: Revealed::from(&secret),
@@ -221,6 +228,7 @@ pub async fn assign(
             .at(&limit!(app.config.limits, page_items_max))
             .into());
     }
+
     let mut results = Vec::new();
     for claim in claims.agents {
         let reason = claim_one(&app, user, &claim, &origin)
@@ -233,6 +241,7 @@ pub async fn assign(
             reason,
         });
     }
+
     Answer::ok(&results)
 }
 
@@ -247,6 +256,7 @@ async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> R
     {
         return Err(ErrorCode::Unauthenticated.into());
     }
+
     // Transferring ownership counts as a write.
     holder.principal.require(Scope::Write)?;
     Ok(app.core.agents.claim(claim.agent_id, user).await?)
@@ -271,6 +281,7 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
     if owns(caller, &agent) {
         return Ok(agent);
     }
+
     let viewer = Viewer {
         agent: caller.principal.agent,
         owner: owner_of(caller),
@@ -278,6 +289,7 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
     if !agent.is_visible_to(&viewer) {
         return Err(ErrorCode::NotFound.into());
     }
+
     if let Some(viewer) = viewer.agent
         && app
             .core
@@ -288,6 +300,7 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
     {
         return Err(ErrorCode::NotFound.into());
     }
+
     Ok(agent)
 }
 
@@ -298,10 +311,12 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
 pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
     let agent = lookup(&app, &caller, &name).await?;
     let own = owns(&caller, &agent);
+
     // Stopped and unpublished agents are visible only to their owners.
     if !own && !agent.status.is_discoverable() {
         return Err(ErrorCode::NotFound.into());
     }
+
     // The owner is shown to agents of the same owner.
     let shows_owner = own || agent.owner.is_some() && agent.owner == owner_of(&caller);
     Answer::ok(&AgentView::new(
@@ -398,6 +413,7 @@ impl AgentChanges {
             .as_ref()
             .unwrap_or(&agent.capabilities)
             .clone();
+
         for added in self.add_capabilities.iter().flatten() {
             if !has(&capabilities, added) {
                 capabilities.push(added.clone());
@@ -405,6 +421,7 @@ impl AgentChanges {
                     .map_err(|refusal| refusal.named("add_capabilities"))?;
             }
         }
+
         Ok(capabilities)
     }
 
@@ -431,6 +448,7 @@ impl AgentChanges {
             }
             *read = Some(Audience::read(said, field, limits)?);
         }
+
         Ok(read)
     }
 }
@@ -457,6 +475,7 @@ pub async fn update(
     if let Some(capabilities) = &changes.capabilities {
         check_capabilities(capabilities, limits)?;
     }
+
     if changes.status.is_some_and(|status| !status.may_connect()) {
         return Err(Refusal::field(
             ErrorCode::Forbidden,
@@ -465,6 +484,7 @@ pub async fn update(
         )
         .into());
     }
+
     let schemas = match &changes.input_schemas {
         Some(schemas) => Some(read_changes(
             schemas,
@@ -473,10 +493,12 @@ pub async fn update(
         )?),
         None => None,
     };
+
     let declared = changes.handlers.clone().unwrap_or_default();
     if declared.values().any(Option::is_some) {
         app.core.upgrades.require(Feature::Handlers).await?;
     }
+
     let agent = app
         .core
         .changes
@@ -484,6 +506,7 @@ pub async fn update(
             if changes.status.is_some() && !agent.status.may_connect() {
                 return Err(ErrorCode::Forbidden.into());
             }
+
             let metadata = match &changes.metadata {
                 Some(new) => merge_metadata(&agent.metadata, new, limits)?,
                 None => agent.metadata.clone(),
@@ -505,12 +528,14 @@ pub async fn update(
             })
         })
         .await?;
+
     if let Some(schemas) = schemas {
         app.core
             .conversations
             .set_input_schemas(&agent, schemas)
             .await?;
     }
+
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
 
@@ -552,12 +577,14 @@ pub async fn set_public_key(
         caller.principal.require(Scope::Write)?;
         own_agent(&app, &caller, id).await?;
     }
+
     let key = PublicKey::parse(&new.public_key)?;
     // Restoring an old key would let anyone replay the signed statement that replaced it.
     if !by_operator && app.core.agents.had_key(id, key).await? {
         let message = "the agent has used this key before. Generate a new key";
         return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());
     }
+
     let agent = app
         .core
         .changes
@@ -573,6 +600,7 @@ pub async fn set_public_key(
                 }
                 (None, _) => {}
             }
+
             Ok(Agent { public_key: Some(key), ..agent })
         })
         .await?;

@@ -129,6 +129,7 @@ pub async fn time_series(
         .analytics
         .time_series(whose, metric, period, params.interval)
         .await?;
+
     Answer::ok(&SeriesView {
         metric,
         interval,

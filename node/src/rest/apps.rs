@@ -96,6 +96,7 @@ impl AppView {
             end_users,
             ..
         } = shown.clone();
+
         let agents = if is_bound {
             app.realtime.apps.agents(id).await?
         } else {
@@ -125,6 +126,7 @@ async fn check_agents(
     if agents.len() > AGENTS_MAX {
         return Err(wrong(format!("must have at most {AGENTS_MAX} items")).into());
     }
+
     for id in agents.iter() {
         if app.core.agents.owner_of(*id).await? != Some(owner) {
             return Err(wrong(format!(
@@ -134,6 +136,7 @@ async fn check_agents(
             .into());
         }
     }
+
     Ok(())
 }
 
@@ -217,6 +220,7 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
     let owner = owner(&caller)?.ok_or_else(unnamed)?;
     let name = new.name.unwrap_or_default();
     check_name(&name, &app.config.limits)?;
+
     let now = app.core.environment.now();
     let id = AppId::new(now, app.core.environment.id_entropy());
     let limits = new.limits.change(AppLimits::default());
@@ -232,17 +236,20 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
         end_users: None,
         signing_key: None,
     };
+
     let mut agents = new.agents.unwrap_or_default();
     check_agents(&app, owner, &mut agents).await?;
     if let Some(Some(settings)) = &new.end_users {
         end_users::check(&app, owner, settings).await?;
     }
+
     end_users::apply(&app, &mut made, new.end_users.as_ref(), &agents)?;
     app.realtime
         .apps
         .create(made.clone())
         .await
         .map_err(|error| error.at(limit!(app.config.limits, apps_per_user_max)))?;
+
     let made = if agents.is_empty() {
         made
     } else {
@@ -266,6 +273,7 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
     for shown in &page.items {
         views.push(AppView::of(&app, shown).await?);
     }
+
     let page = Page {
         items: views,
         next: page.next,
@@ -294,6 +302,7 @@ pub async fn update(
     if let Some(name) = &wanted.name {
         check_name(name, &app.config.limits)?;
     }
+
     let owner = own_app(&app, &caller, id).await?.owner;
     if let Some(agents) = &mut wanted.agents {
         check_agents(&app, owner, agents).await?;
@@ -301,6 +310,7 @@ pub async fn update(
     if let Some(Some(settings)) = &wanted.end_users {
         end_users::check(&app, owner, settings).await?;
     }
+
     let bound = app.realtime.apps.agents(id).await?;
     let changed = change(&app, &caller, id, wanted.agents.clone(), |changed| {
         changed.name = wanted.name.clone().unwrap_or_else(|| changed.name.clone());
@@ -309,6 +319,7 @@ pub async fn update(
             .agents
             .as_ref()
             .map_or(changed.is_bound, |agents| !agents.is_empty());
+
         end_users::apply(
             &app,
             changed,
@@ -404,6 +415,7 @@ fn patterns(written: Option<Vec<String>>) -> Result<Patterns, Refusal> {
             "must have 1 to {PATTERNS_MAX} items. Omit the field to allow all channels"
         )));
     }
+
     Patterns::read(written).map_err(|_| {
         wrong("must contain only patterns that have 1 to 256 printable characters".into())
     })
@@ -416,6 +428,7 @@ fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     if written.len() > ORIGINS_MAX {
         return Err(wrong(format!("must have at most {ORIGINS_MAX} items")));
     }
+
     // Origins copied from an address bar have a trailing slash.
     let origins: Vec<String> = written
         .iter()
@@ -424,6 +437,7 @@ fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     if origins.iter().any(|origin| origin == "*") {
         return Ok(Vec::new());
     }
+
     match origins
         .iter()
         .find_map(|origin| OriginPattern::parse(origin).err())
@@ -447,6 +461,7 @@ pub async fn create_key(
     if let Some(label) = &new.label {
         check_name(label, &app.config.limits).map_err(|refusal| refusal.named("label"))?;
     }
+
     let environment = &app.core.environment;
     let now = environment.now();
     let id = AppKeyId::new(now, environment.id_entropy());
@@ -459,6 +474,7 @@ pub async fn create_key(
     } else {
         Actions::PUBLIC
     };
+
     let key = AppKey {
         id,
         app: of.id,
@@ -472,6 +488,7 @@ pub async fn create_key(
         created_at: now,
         revoked_at: None,
     };
+
     app.realtime
         .apps
         .create_key(key.clone(), caller.issuer(), KEYS_MAX)
@@ -483,6 +500,7 @@ pub async fn create_key(
             ),
             other => other.into(),
         })?;
+
     Answer::created(&KeyView {
         secret: secret.map(Revealed::from),
         ..KeyView::from(&key)

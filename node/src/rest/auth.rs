@@ -75,6 +75,7 @@ pub async fn authenticate(app: State, caller: Caller) -> Handled {
     if caller.principal.kind != CredentialKind::AgentKey {
         return Err(ErrorCode::Forbidden.into());
     }
+
     let agent = caller.acting()?;
     let (secret, expires_at) =
         open_session(&app, &caller, app.config.accounts.session_ttl_ms).await?;
@@ -94,12 +95,14 @@ pub async fn logout(app: State, caller: Caller) -> Handled {
     if caller.principal.kind != CredentialKind::Session {
         return Err(ErrorCode::Forbidden.into());
     }
+
     let owner = owner(&caller)?;
     let (revoked, _) = app
         .core
         .accounts
         .revoke(owner, caller.principal.credential, false, "logged out")
         .await?;
+
     Answer::ok(&Revoked {
         revoked: true,
         connections_closed: None,
@@ -116,6 +119,7 @@ pub async fn rotate_key(app: State, caller: Caller) -> Handled {
     if caller.principal.kind == CredentialKind::Session {
         return Err(ErrorCode::Forbidden.into());
     }
+
     let old = caller.principal.credential;
     let scopes = caller.principal.scopes;
     let expires_at = caller.principal.expires_at;

@@ -1,4 +1,5 @@
-//! Gauges that are counted in the store. They are refreshed by scrapes, so a node that nobody scrapes pays nothing.
+//! Gauges that are counted in the store. They are refreshed by scrapes, so a node that nobody
+//! scrapes pays nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,7 @@ pub async fn refresh(app: &Arc<App>) {
         else {
             return;
         };
+
         let refreshed = [
             refresh_tasks(&app).await,
             refresh_capabilities(&app).await,
@@ -53,6 +55,7 @@ async fn refresh_tasks(app: &App) -> StoreResult<()> {
             .get_or_create(&[("status", status)])
             .set(count.cast_signed());
     }
+
     gauges
         .tasks_waiting
         .set(backlog.tasks_waiting.cast_signed());
@@ -68,7 +71,8 @@ async fn refresh_tasks(app: &App) -> StoreResult<()> {
     Ok(())
 }
 
-/// The families are never cleared as a whole: a scrape meanwhile would tell an autoscaler that there is no work.
+/// The families are never cleared as a whole: a scrape meanwhile would tell an autoscaler that
+/// there is no work.
 async fn refresh_capabilities(app: &App) -> StoreResult<()> {
     let gauges = &app.metrics.backlog;
     let earlier = gauges.capabilities.lock().clone();
@@ -79,6 +83,7 @@ async fn refresh_capabilities(app: &App) -> StoreResult<()> {
         &gauges.queue_running,
         &app.metrics.queue_workers,
     ];
+
     for capability in earlier
         .into_iter()
         .filter(|capability| !loads.contains_key(capability))
@@ -88,6 +93,7 @@ async fn refresh_capabilities(app: &App) -> StoreResult<()> {
             family.remove(&label);
         }
     }
+
     for (capability, load) in &loads {
         let label = [("capability", capability.clone())];
         let counts = [
@@ -99,6 +105,7 @@ async fn refresh_capabilities(app: &App) -> StoreResult<()> {
             family.get_or_create(&label).set(count.cast_signed());
         }
     }
+
     *gauges.capabilities.lock() = loads.into_keys().collect();
     Ok(())
 }
@@ -128,6 +135,7 @@ async fn refresh_usage(app: &App) -> StoreResult<()> {
             .get_or_create(&[("owner", owner)])
             .set(quota.cast_signed());
     }
+
     gauges
         .users_at_quota
         .set(totals.users_at_quota.cast_signed());

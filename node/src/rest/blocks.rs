@@ -46,6 +46,7 @@ pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> Han
         )
         .into());
     }
+
     app.core
         .agents
         .block(caller.acting()?, block.agent_id, block.expires_at)

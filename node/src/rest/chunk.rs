@@ -1,6 +1,7 @@
 //! Emitting one chunk over REST.
 //!
-//! Most agents emit this way, a request for every few tokens. So the front end passes plain requests straight to
+//! Most agents emit this way, a request for every few tokens. So the front end passes plain
+//! requests straight to
 //! [`answer`]: without axum's router and extractors, and without a task of their own.
 
 use std::sync::Arc;
@@ -100,11 +101,13 @@ pub async fn emit(
             .emit(&principal, task, chunk, key.as_deref(), ack)
             .await
     });
-    // A chunk that has to wait, as for its stream to open, gets a tokio task, so that a disconnect cannot leave the
-    // work half done.
+
+    // A chunk that has to wait, as for its stream to open, gets a tokio task, so that a disconnect
+    // cannot leave the work half done.
     if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
         app.handlers.spawn(Span::current().instrument(emitting));
     }
+
     Ok(answer
         .await
         .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)

@@ -1,9 +1,9 @@
 //! Emitting many chunks in one request, as JSON lines that are read as they arrive.
 //!
-//! The lines that have arrived are emitted together, and the next are read when these are acknowledged. So a bad line
-//! ends the request before any later one is emitted, and a sender above its rate is slowed down by TCP.
-//! The request counts as a
-//! connection of its credential, because it may outlast a revocation or a drain.
+//! The lines that have arrived are emitted together, and the next are read when these are
+//! acknowledged. So a bad line ends the request before any later one is emitted, and a sender above
+//! its rate is slowed down by TCP. The request counts as a connection of its credential, because it
+//! may outlast a revocation or a drain.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
@@ -91,6 +91,7 @@ impl FromRequest<Arc<App>> for LinesBody {
         {
             return Ok(Self(body, unread));
         }
+
         let whole = Bytes::from_request(request, app)
             .await
             .map_err(|_| ErrorCode::MalformedRequest)?;
@@ -125,6 +126,7 @@ pub async fn emit_chunks(
             .idempotency_key_bytes_max
             .saturating_sub(KEY_SUFFIX_BYTES),
     )?;
+
     app.core.cluster_usage.may_open_stream(&principal)?;
     let upload = Arc::new(Upload {
         task,
@@ -137,6 +139,7 @@ pub async fn emit_chunks(
     if app.core.is_draining() {
         upload.end(CloseCode::Restart, "");
     }
+
     let mut emitter = Emitter {
         app: &app,
         principal,
@@ -150,6 +153,7 @@ pub async fn emit_chunks(
         large: None,
         in_flight: Vec::new(),
     };
+
     match inline::scoped(Box::pin(emitter.run(body))).await {
         Ok(()) => Answer::accepted(&emitter.done),
         Err((line, refusal)) => {
@@ -225,6 +229,7 @@ impl Position {
                 keys: 0,
             };
         }
+
         self.keys +=
             u64::from((has_content || chunk.part.is_some()) && chunk.idempotency_key.is_none());
     }
@@ -282,9 +287,11 @@ impl Emitter<'_> {
                     ));
                 }
             }
+
             if has_ended {
                 break;
             }
+
             let next_line = lines.number();
             let stopped = |refusal| (next_line, refusal);
             let next = tokio::time::timeout(
@@ -303,12 +310,14 @@ impl Emitter<'_> {
                 }
             }
         }
+
         if self.done.accepted == 0 {
             // An empty chunk appends nothing, but is authorised and learns the stream's last seq.
             self.emit(1, br#"{"content":""}"#).await?;
             self.settle().await?;
             self.done.accepted = 0;
         }
+
         Ok(())
     }
 
@@ -327,6 +336,7 @@ impl Emitter<'_> {
                 .await?;
             self.large = Some(([place, bytes], Box::pin(tokio::time::sleep(timeout))));
         }
+
         Ok(())
     }
 
@@ -341,10 +351,12 @@ impl Emitter<'_> {
         if self.in_flight.len() == IN_FLIGHT_MAX {
             self.settle().await?;
         }
+
         loop {
             if let Some(why) = self.upload.why.get() {
                 return Err(stopped(why.clone()));
             }
+
             let now_ms = core.environment.monotonic_ms();
             let mut wait_ms = core.streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
@@ -367,6 +379,7 @@ impl Emitter<'_> {
                     Err(_) => return Err(stopped(ErrorCode::Internal.into())),
                 }
             }
+
             if wait_ms > RATE_WAIT_MS_MAX {
                 return Err(stopped(
                     self.principal
@@ -375,11 +388,13 @@ impl Emitter<'_> {
                         .exceeded(wait_ms),
                 ));
             }
+
             self.settle().await?;
             self.unless_ended(tokio::time::sleep(Duration::from_millis(wait_ms)))
                 .await
                 .map_err(stopped)?;
         }
+
         Ok(())
     }
 
@@ -402,6 +417,7 @@ impl Emitter<'_> {
                     }
                 }
             })?;
+
         Ok(ChunkRequest {
             attempt: chunk.attempt.or(self.attempt),
             ..chunk

@@ -1,8 +1,9 @@
 //! Completes the OpenAPI document with what utoipa cannot derive: who may call, nullable
 //! free-form values, and amounts that requests may give as numbers.
 //!
-//! This is applied to the whole document as JSON, so no handler can forget it. A schema that is loosened for requests
-//! must not also describe responses, which would then look looser than they are.
+//! This is applied to the whole document as JSON, so no handler can forget it. A schema that is
+//! loosened for requests must not also describe responses, which would then look looser than they
+//! are.
 
 mod bounds;
 
@@ -29,6 +30,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
          same `Idempotency-Key` within 24 hours, you receive the original response with `idempotency-replayed: true`."
             .into(),
     );
+
     // Only error responses refer to this schema, and utoipa does not collect theirs.
     let schemas = &mut document.components.get_or_insert_default().schemas;
     schemas.insert(RealtimeRefusal::name().into(), RealtimeRefusal::schema());
@@ -41,6 +43,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     if let Some(components) = value.get_mut("components").and_then(Value::as_object_mut) {
         components.insert("securitySchemes".into(), security_schemes());
     }
+
     let mut shared = Map::new();
     let paths = value.get_mut("paths").and_then(Value::as_object_mut);
     for (path, item) in paths.into_iter().flatten() {
@@ -59,6 +62,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
             }
         }
     }
+
     value["components"]["responses"] = shared.into();
     value
 }
@@ -74,6 +78,7 @@ fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map
     let responses = operation
         .get_mut("responses")
         .and_then(Value::as_object_mut);
+
     for (status, response) in responses.into_iter().flatten() {
         let status = status
             .parse::<StatusCode>()
@@ -82,6 +87,7 @@ fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map
         let Some(reason) = status.and_then(|status| status.canonical_reason()) else {
             continue;
         };
+
         let name = format!("{prefix}{}", reason.replace(' ', ""));
         if shared.entry(&name).or_insert_with(|| response.clone()) == response {
             *response = json!({ "$ref": format!("#/components/responses/{name}") });
@@ -114,6 +120,7 @@ fn take_key(operation: &mut Map<String, Value>, limits: &Limits) {
     {
         return;
     }
+
     let parameters = operation.entry("parameters").or_insert_with(|| json!([]));
     if let Some(parameters) = parameters.as_array_mut() {
         parameters.push(json!({
@@ -163,12 +170,14 @@ fn refuse_bodies(operation: &mut Map<String, Value>) {
     if !operation.contains_key("requestBody") {
         return;
     }
+
     let Some(responses) = operation
         .get_mut("responses")
         .and_then(Value::as_object_mut)
     else {
         return;
     };
+
     for (status, description) in [
         (
             "413",
@@ -278,6 +287,7 @@ fn amounts_given(document: &mut Value) {
         .pointer_mut("/components/schemas")
         .and_then(Value::as_object_mut);
     let Some(schemas) = schemas else { return };
+
     for name in requested {
         let Some(schema) = schemas.get_mut(&name) else {
             continue;
@@ -288,6 +298,7 @@ fn amounts_given(document: &mut Value) {
             }
         });
     }
+
     schemas.insert(
         "AmountGiven".into(),
         json!({

@@ -60,6 +60,7 @@ impl DiscoverParams {
             )
             .into());
         }
+
         let status = match (self.online_only, self.status) {
             (Some(true), None) => AvailabilityFilter::Connected,
             (_, status) => status.unwrap_or_default(),
@@ -70,6 +71,7 @@ impl DiscoverParams {
             min_price: amount(&self.min_price, "min_price")?,
             max_price: amount(&self.max_price, "max_price")?,
         };
+
         let sort_by = self.sort_by.unwrap_or_default();
         Ok(Query {
             capability: self.capability.clone(),
@@ -100,12 +102,14 @@ pub async fn discover(
         .at(&most)
         .into());
     }
+
     let skipped = skipped(params.cursor.as_deref(), &app)?;
     if skipped > RANKED_MAX {
         let message =
             format!("you cannot page beyond the first {RANKED_MAX} results. Narrow the search");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", message).into());
     }
+
     Answer::ranked(
         find(
             &app.core,
@@ -144,6 +148,7 @@ pub async fn capabilities(app: State, _: Caller, Params(page): Params<PageParams
         .agents
         .capabilities(skipped.saturating_add(limit + 1))
         .await?;
+
     let views = capabilities
         .into_iter()
         .map(|(capability, agents)| Capability { capability, agents });

@@ -38,6 +38,7 @@ async fn erase(app: &App, subject: Subject) -> Handled {
         tasks_deleted,
         found,
     };
+
     if erased.removed {
         Answer::ok(&erased)
     } else {

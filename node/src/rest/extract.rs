@@ -96,6 +96,7 @@ fn authenticate<'a>(
         if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
             return Ok(operator);
         }
+
         let secret = presented_secret(&parts.headers);
         let choice = choice(&parts.headers);
         let caller = match check {
@@ -148,6 +149,7 @@ pub(super) fn admit(
         .core
         .cluster_usage
         .take_request(principal.credential, principal.tenant);
+
     let burst = principal.tenant.requests(&app.config.limits).value.burst;
     let _once = origin.allowance.set((
         burst,
@@ -271,6 +273,7 @@ fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     {
         return refusal;
     }
+
     let is_form = content_type.contains("form");
     let what = if is_form { "a form" } else { "not JSON" };
     let message =
@@ -306,6 +309,7 @@ fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
             "the JSON in the body is nested more than {depth_max} levels deep (`limits.json_depth_max`)"
         )));
     }
+
     let text = if text.trim().is_empty() { "{}" } else { text };
     // Syntax errors are reported separately from schema errors.
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
@@ -435,6 +439,7 @@ impl PageParams {
             return Err(Refusal::field(ErrorCode::InvalidPayload, "limit", message)
                 .at(&limit!(limits, page_items_max)));
         }
+
         let after = match &self.cursor {
             None => None,
             Some(cursor) => Some(read_cursor(cursor).ok_or_else(|| {
@@ -490,6 +495,7 @@ mod tests {
             read("[".repeat(65).as_bytes()),
             Err(ErrorCode::MalformedRequest)
         );
+
         assert_eq!(read(b"[7]"), Err(ErrorCode::InvalidPayload));
         assert_eq!(read(b"{\"n\":\"x\"}"), Err(ErrorCode::InvalidPayload));
         assert_eq!(
@@ -510,12 +516,14 @@ mod tests {
                 refusal.message.unwrap_or_default(),
             )
         };
+
         let named =
             |field: &str, message: &str| (field.to_owned(), format!("`{field}`: {message}"));
         assert_eq!(
             read("/?limit=secret"),
             named("limit", "expected a non-negative integer")
         );
+
         assert_eq!(
             read("/?role=secret"),
             named("role", "expected `client` or `provider`")
@@ -541,6 +549,7 @@ mod tests {
                 .unwrap();
             scope_of(&request.into_parts().0)
         };
+
         for accept in [
             "text/event-stream",
             "Text/Event-Stream",
@@ -553,6 +562,7 @@ mod tests {
             );
             assert_eq!(scope("/api/v1/tasks/{id}", accept), Scope::Read, "{accept}");
         }
+
         assert_eq!(
             scope("/api/v1/tasks/{id}/stream", "application/json"),
             Scope::Read

@@ -75,12 +75,14 @@ pub async fn upload_file(
         media_type: media_type.into(),
         size: body.size,
     };
+
     let piece_bytes = app.core.files.piece_bytes() as usize;
     let _memory = app
         .admission
         .large_bytes
         .take(party.principal().tenant, piece_bytes)
         .await?;
+
     let tasks = &app.core.tasks;
     let file = match (params.task_id, &party) {
         (Some(task), Party::Account(caller)) => {
@@ -140,6 +142,7 @@ pub async fn download_file(
         .readable(party.requester(), id, of.task_id)
         .await?;
     let mut response = download::respond(&app, party.principal().tenant, file, &headers).await?;
+
     // A browser's cache would give the file to the next person who signs in.
     response.headers_mut().insert(
         http::header::CACHE_CONTROL,
@@ -213,6 +216,7 @@ pub async fn sign_file_url(
         let message = format!("must be from 1 to {LONGEST_MS}");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "expires_in_ms", message).into());
     }
+
     app.core
         .tasks
         .files

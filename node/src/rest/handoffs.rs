@@ -1,4 +1,5 @@
-//! Endpoints with which a recipient accepts, declines or ends a task sent in a `task_handoff` message.
+//! Endpoints with which a recipient accepts, declines or ends a task sent in a `task_handoff`
+//! message.
 
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::agents::account::Scope;
@@ -85,12 +86,14 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, given: HandoffAnswer)
         .handoffs
         .answer(id, given, caller.principal.agent)
         .await?;
+
     let (handoff, task) = app.core.handoffs.of(id).await?;
     let (reply, settled) = Reply::channel();
     app.core
         .messages
         .settle(handoff.to, id, verdict, reply)
         .await;
+
     // The message may already be settled, expired or deleted.
     let _settled = settled.await;
     Answer::ok(&HandoffView {

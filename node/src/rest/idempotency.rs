@@ -1,13 +1,16 @@
-//! `Idempotency-Key`: a POST or PUT repeated under the same key within 24 hours runs once and gets the original answer.
+//! `Idempotency-Key`: a POST or PUT repeated under the same key within 24 hours runs once and gets
+//! the original answer.
 //!
-//! A key is scoped to method, path and owner (agent, user, end user or operator), so it outlives a credential. Body, query and
-//! acting agent must match. The record holds only hashes of key and request, and answers that contain secrets are not
-//! kept. Unauthenticated requests have no keys: nothing is stored for a stranger, and a DID registers only once anyway.
+//! A key is scoped to method, path and owner (agent, user, end user or operator), so it outlives a
+//! credential. Body, query and acting agent must match. The record holds only hashes of key and
+//! request, and answers that contain secrets are not kept. Unauthenticated requests have no keys:
+//! nothing is stored for a stranger, and a DID registers only once anyway.
 //!
-//! The key is recorded before the request and the answer after it, in separate transactions; sharing the request's
-//! would mean passing the key through every store method. If a node dies in between, the key is free after a minute and
-//! the effect may repeat. What must never repeat has its own key in the same transaction: chunks, exactly-once
-//! messages, nonces and seqs, and tasks, hirings, negotiations, teams and payment channels by the request's [`Key`].
+//! The key is recorded before the request and the answer after it, in separate transactions;
+//! sharing the request's would mean passing the key through every store method. If a node dies in
+//! between, the key is free after a minute and the effect may repeat. What must never repeat has
+//! its own key in the same transaction: chunks, exactly-once messages, nonces and seqs, and tasks,
+//! hirings, negotiations, teams and payment channels by the request's [`Key`].
 
 use std::sync::Arc;
 
@@ -39,7 +42,8 @@ const LIMITED_RETRY_MS: u64 = 1_000;
 /// Marks a replayed response.
 const REPLAYED_HEADER: &str = "idempotency-replayed";
 
-/// Runs a request, deduplicated by its key if it has one. `run` must return a fully buffered response.
+/// Runs a request, deduplicated by its key if it has one. `run` must return a fully buffered
+/// response.
 pub async fn once<F: Future<Output = Response<Body>>>(
     app: &App,
     mut request: Request<Bytes>,
@@ -51,12 +55,14 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     {
         adopt(&mut request);
     }
+
     let refused = |refusal| Answer::refused(refusal).render(request_id, app.core.environment.now());
     let (keyed, owner) = match keyed(app, &request).await {
         Ok(None) => return run(request).await,
         Ok(Some(keyed)) => keyed,
         Err(refusal) => return refused(refusal),
     };
+
     let bytes_max = app.config.limits.idempotency_answer_bytes_max;
     let may_run_again =
         matches!(rule, Idempotency::StoredOrRunAgain(_)) && request.body().len() > bytes_max / 2;
@@ -69,6 +75,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
             .cluster_usage
             .take_request(credential, owner.tenant);
     }
+
     match begun {
         Ok(Ok(KeyDecision::Run)) => {}
         Ok(Ok(KeyDecision::Replay(KeptAnswer {
@@ -89,9 +96,11 @@ pub async fn once<F: Future<Output = Response<Body>>>(
             return refused(ErrorCode::StoreUnavailable.into());
         }
     }
+
     request.extensions_mut().insert(Key(Some(keyed.key)));
     let uri = request.uri().clone();
     let (head, body) = run(request).await.into_parts();
+
     // The body is in memory; reading it cannot fail.
     let body = body
         .collect()
@@ -110,6 +119,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         head.status.is_success(),
         kept.body.as_deref().unwrap_or_default(),
     );
+
     if let Err(error) = app.core.idempotency.end(keyed, kept, subjects).await {
         tracing::error!(%error, "cannot store the response to a request that has an idempotency key. If the \
             client repeats the request, the request may run twice");
@@ -125,6 +135,7 @@ fn replay(answer: KeptAnswer) -> Result<Response<Body>, Refusal> {
         .ok_or_else(|| Refusal::new(ErrorCode::AnswerNotKept).with("answer_status", &status))?;
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::OK);
+
     let headers = response.headers_mut();
     headers.insert(
         CONTENT_TYPE,
@@ -148,9 +159,11 @@ async fn keyed(
     {
         return Ok(None);
     }
+
     let Some(owner) = owner(app, request).await? else {
         return Ok(None);
     };
+
     let Some(key) = request_key(
         request.headers(),
         app.config.limits.idempotency_key_bytes_max,
@@ -158,6 +171,7 @@ async fn keyed(
     else {
         return Ok(None);
     };
+
     let uri = request.uri();
     let method = request.method().as_str();
     let acting = request
@@ -169,12 +183,14 @@ async fn keyed(
         uri.query().unwrap_or_default().as_bytes(),
         acting.unwrap_or_default(),
     ]);
+
     let key = hash(&[
         &owner.id,
         method.as_bytes(),
         uri.path().as_bytes(),
         key.as_bytes(),
     ]);
+
     Ok(Some((
         KeyedRequest {
             key,
@@ -206,7 +222,8 @@ struct KeyOwner {
     tenant: Tenant,
 }
 
-/// The key's owner. `None` if unauthenticated: nothing is stored, and the endpoint does its own rejecting.
+/// The key's owner. `None` if unauthenticated: nothing is stored, and the endpoint does its own
+/// rejecting.
 async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, Refusal> {
     if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
         let Principal {
@@ -220,6 +237,7 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
         )
         .map(Some);
     }
+
     let secret = presented_secret(request.headers());
     let from = request
         .extensions()
@@ -234,12 +252,14 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
             tenant: Tenant::OPERATOR,
         }));
     }
+
     let Some(credential) = app.auth.known(secret.as_ref(), from).await? else {
         return Ok(None);
     };
     if !credential.scopes.allows(Scope::Write) {
         return Ok(None);
     }
+
     let tenant = app.auth.tenant(secret.as_ref(), from);
     let (kind, account): (&[u8], _) = match credential.owner {
         Owner::Agent(agent) => (b"agent", *agent.as_bytes()),
@@ -252,7 +272,8 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
     }))
 }
 
-/// Replays are rate-limited too. If a request were passed on without its key, it might be admitted and run twice.
+/// Replays are rate-limited too. If a request were passed on without its key, it might be admitted
+/// and run twice.
 fn within_rate(
     app: &App,
     id: Hash,
@@ -270,6 +291,7 @@ fn within_rate(
             .requests(&app.config.limits)
             .exceeded(LIMITED_RETRY_MS));
     }
+
     Ok(KeyOwner {
         id,
         account: None,
@@ -322,6 +344,7 @@ mod tests {
             })
         };
         assert_eq!(kept(None).unwrap_err().code, ErrorCode::AnswerNotKept);
+
         let again = kept(Some("{}")).unwrap();
         assert_eq!(
             (

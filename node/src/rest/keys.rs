@@ -1,13 +1,14 @@
 //! Agent keys: issuing, listing and revoking.
 //!
-//! The store records which credential created each credential and webhook (`made_by`). Revoking a key ends its
-//! sessions, the keys it issued and their webhooks in one transaction, and what an expiring key issues expires no
-//! later. Creation locks the maker's row, so it cannot race with a revocation. Sessions are short-lived, so what they
-//! create is attributed to their key; a rotated key's successor takes its place in both directions. What a user's token
-//! issued is revoked with it only on request.
+//! The store records which credential created each credential and webhook (`made_by`). Revoking a
+//! key ends its sessions, the keys it issued and their webhooks in one transaction, and what an
+//! expiring key issues expires no later. Creation locks the maker's row, so it cannot race with a
+//! revocation. Sessions are short-lived, so what they create is attributed to their key; a rotated
+//! key's successor takes its place in both directions. What a user's token issued is revoked with
+//! it only on request.
 //!
-//! At the limit, a new key or token is refused, while a new session evicts the oldest. Ended credentials are purged
-//! after 30 days.
+//! At the limit, a new key or token is refused, while a new session evicts the oldest. Ended
+//! credentials are purged after 30 days.
 
 use muster_protocol::agents::account::{CredentialKind, Owner};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -38,6 +39,7 @@ pub async fn create_key(
         made_by: caller.issuer(),
         ..new.terms(&app)?
     };
+
     // A new key cannot have more scopes than its issuer.
     let wanted = terms.scopes.list();
     if !wanted
@@ -46,6 +48,7 @@ pub async fn create_key(
     {
         return Err(ErrorCode::Forbidden.into());
     }
+
     // A key that an agent issues cannot outlive the issuing credential.
     if let (Some(mine), None) = (caller.principal.expires_at, caller.principal.user) {
         if terms.expires_at.is_some_and(|end| end > mine) {
@@ -54,6 +57,7 @@ pub async fn create_key(
         }
         terms.expires_at = terms.expires_at.or(Some(mine));
     }
+
     let (credential, secret) =
         app.auth
             .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
@@ -108,6 +112,7 @@ pub async fn revoke_key(
             "credential revoked",
         )
         .await?;
+
     Answer::ok(&Revoked {
         revoked: true,
         connections_closed: Some(closed),

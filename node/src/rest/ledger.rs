@@ -1,7 +1,9 @@
-//! The ledger over REST: operator credits and debits, transfers between a user's own accounts, and balances.
+//! The ledger over REST: operator credits and debits, transfers between a user's own accounts, and
+//! balances.
 //!
-//! Only the operator moves a stopped agent's money. Its owner can pay in, but cannot spend or withdraw until the agent
-//! is active again. Money already held or signed for settles normally, because the providers did their part.
+//! Only the operator moves a stopped agent's money. Its owner can pay in, but cannot spend or
+//! withdraw until the agent is active again. Money already held or signed for settles normally,
+//! because the providers did their part.
 
 use http::HeaderMap;
 use muster_actors::money::ledger::{Direction, Order, Posted};
@@ -92,6 +94,7 @@ async fn moved(app: &App, account: Account, posted: Posted) -> Handled {
         balance: BalanceView::new(app, balance),
         duplicate: posted.is_duplicate,
     };
+
     if posted.is_duplicate {
         Answer::ok(&moved)
     } else {
@@ -142,6 +145,7 @@ async fn adjust(
             .into());
         }
     };
+
     let order = order(app, request.amount, request.reference, headers)?;
     moved(
         app,
@@ -274,6 +278,7 @@ async fn own_account(
     if name.parse() == Ok(user) {
         return Ok(Account::User(user));
     }
+
     // Another owner's agent is indistinguishable from a missing one.
     let none = || {
         Refused(Refusal::field(
@@ -410,6 +415,7 @@ impl PaymentView {
                     _ => None,
                 })
         };
+
         Self {
             id: entry.id,
             kind: entry.kind,

@@ -91,6 +91,7 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
             .passed_by(ErrorCode::InvalidPayload, "messages", "items")
             .into());
     }
+
     let mut answers = Vec::with_capacity(batch.messages.len());
     for message in &batch.messages {
         let (reply, answer) = Reply::channel();
@@ -105,8 +106,10 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
             }
             Err(refusal) => reply.send(Err(refusal)),
         }
+
         answers.push(answer);
     }
+
     let mut items = Vec::with_capacity(answers.len());
     for answer in answers {
         items.push(match answer.await {
@@ -120,6 +123,7 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
             },
         });
     }
+
     Answer::ok(&items)
 }
 
@@ -182,6 +186,7 @@ async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
         (None, Some(user)) => Party::User(user),
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
+
     let from = params.from_agent_id;
     let to = params.to_agent_id;
     let filter = MessageFilter {
@@ -192,6 +197,7 @@ async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
         status: params.status,
     };
     let page = app.core.messages.list(filter, page).await?;
+
     // Serialized here, because a view borrows its message.
     Answer::page(&page, |message| Json::of(&message.view()))
 }
@@ -279,6 +285,7 @@ async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> 
     if !received {
         return Err(Refused::from(ErrorCode::Forbidden));
     }
+
     let (reply, answer) = Reply::channel();
     app.core
         .messages

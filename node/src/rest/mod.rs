@@ -1,5 +1,6 @@
-//! The REST routes, one module per subject. Each handler carries the documentation from which the OpenAPI document is
-//! generated; the router is built from the same list, so no route is undocumented.
+//! The REST routes, one module per subject. Each handler carries the documentation from which the
+//! OpenAPI document is generated; the router is built from the same list, so no route is
+//! undocumented.
 //!
 //! Shared by all resources:
 //! * [`extract`], [`query`]: request parsing; [`views`]: response types
@@ -333,7 +334,8 @@ fn storage(routes: Routes) -> Routes {
                 ..repeatable
             },
         )
-        // A download's first piece may come from a bucket, which must not hold up the tenant's other requests.
+        // A download's first piece may come from a bucket, which must not hold up the tenant's
+        // other requests.
         .endpoint_with(
             endpoints!(files::download_file, files::remove_file),
             Needs {

@@ -75,12 +75,14 @@ impl NamespaceRequest {
                 format!("must be at most {most}"),
             )
         };
+
         if messages > HISTORY_MESSAGES_MAX {
             return Err(wrong("history_messages", HISTORY_MESSAGES_MAX.to_string()));
         }
         if ms > HISTORY_MS_MAX {
             return Err(wrong("history_ms", HISTORY_MS_MAX.to_string()));
         }
+
         let is_on = (history_messages.is_some() || history_ms.is_some()) && messages > 0 && ms > 0;
         Ok(is_on.then_some(Retention { messages, ms }))
     }
@@ -117,9 +119,11 @@ pub async fn put_namespace(
         ))
         .into());
     }
+
     if prefix.contains('*') {
         return Err(wrong("must be a prefix, not a pattern. Remove the `*`".into()).into());
     }
+
     let namespace = Namespace {
         prefix,
         history: wanted.retention()?,

@@ -27,9 +27,11 @@ async fn is_concerned(app: &App, caller: &Caller, agents: [AgentId; 2]) -> Resul
     {
         return Ok(true);
     }
+
     let Some(user) = caller.principal.acting_user() else {
         return Ok(false);
     };
+
     for id in agents {
         if app.core.agents.owner_of(id).await? == Some(user) {
             return Ok(true);

@@ -1,7 +1,8 @@
-//! The operator's read access. A GET runs as the resource's owner, found from the resource itself or from `X-Agent-ID`
-//! or `X-User-ID`; a list without an owner covers everybody. Each endpoint thus needs only one visibility rule. The
-//! only writes that this grants are erasures, bulk actions, events, and those to apps, rules and agents' keys; for others the
-//! operator has separate endpoints.
+//! The operator's read access. A GET runs as the resource's owner, found from the resource itself
+//! or from `X-Agent-ID` or `X-User-ID`; a list without an owner covers everybody. Each endpoint
+//! thus needs only one visibility rule. The only writes that this grants are erasures, bulk
+//! actions, events, and those to apps, rules and agents' keys; for others the operator has separate
+//! endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ impl Caller {
         self.principal.credential == OPERATOR_CREDENTIAL
     }
 
-    /// The credential to record as the maker of a new key. The operator's token is none in the store.
+    /// The credential to record as the maker of a new key. The operator's token is none in the
+    /// store.
     #[must_use]
     pub fn issuer(&self) -> Option<CredentialId> {
         Some(self.maker).filter(|_| !self.is_operator())
@@ -44,13 +46,14 @@ pub(super) fn changes_nothing() -> Refused {
     Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }
 
-/// The caller, if the request has the operator's token. Rejects most writes, and requests that need an agent or user but
-/// name none.
+/// The caller, if the request has the operator's token. Rejects most writes, and requests that need
+/// an agent or user but name none.
 pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Caller>, Refused> {
     let secret = presented_secret(&parts.headers);
     if !app.auth.is_operator(secret.as_ref(), from) {
         return Ok(None);
     }
+
     app.auth.operator(secret.as_ref(), from).await?;
     let may_write = match Needs::of(&parts.extensions).credential {
         Credential::AccountOrOperator => true,
@@ -60,6 +63,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
     if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
         return Err(changes_nothing());
     }
+
     let named = |name: &str| {
         chosen(
             parts
@@ -78,6 +82,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         }
         (None, None) => (concerned(app, parts).await?.map(Arc::new), None),
     };
+
     if agent.is_none() && user.is_none() && needs_somebody(&segments(parts)) {
         return Err(Refused(Refusal::saying(
             ErrorCode::Forbidden,
@@ -85,6 +90,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
              account that you want to read",
         )));
     }
+
     let principal = Principal {
         credential: OPERATOR_CREDENTIAL,
         kind: if user.is_some() {
@@ -104,6 +110,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         address: Some(from),
         tenant: Tenant::OPERATOR,
     };
+
     Ok(Some(Caller {
         principal,
         agent,

@@ -1,5 +1,5 @@
-//! Payment channels over REST: opening, accepting, reading, and resolving disputes. Transfers use the `payment:<id>`
-//! channel of the main socket.
+//! Payment channels over REST: opening, accepting, reading, and resolving disputes. Transfers use
+//! the `payment:<id>` channel of the main socket.
 
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
@@ -65,7 +65,8 @@ pub async fn accept(
 ) -> Handled {
     let agent = caller.acting()?;
     if key.is_some() {
-        // A channel is accepted only once, which pins the agent's public key. So the idempotency key need not be stored.
+        // A channel is accepted only once, which pins the agent's public key. So the idempotency
+        // key need not be stored.
         let channel = app.core.payments.of_party(id, agent.id).await?;
         if channel.agent_b == agent.id && channel.key_b.is_some() {
             return Answer::ok(&channel.view());

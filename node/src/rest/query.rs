@@ -1,4 +1,5 @@
-//! Parses query strings into an endpoint's parameters, resolving aliases and collecting unknown names.
+//! Parses query strings into an endpoint's parameters, resolving aliases and collecting unknown
+//! names.
 
 use axum::extract::Query;
 use http::Uri;
@@ -54,8 +55,8 @@ struct Pair<'a> {
     may_be_left: bool,
 }
 
-/// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form, or suggests the
-/// intended name. It never echoes the value.
+/// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form,
+/// or suggests the intended name. It never echoes the value.
 pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, Refusal> {
     let mut params = None;
     let Read {
@@ -73,6 +74,7 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
             Ok(())
         },
     )?;
+
     Ok(Read {
         params: params.ok_or(ErrorCode::Internal)?,
         unread,
@@ -91,6 +93,7 @@ fn read_with(
 ) -> Result<Read<()>, Refusal> {
     let Query(sent) = Query::<Vec<(String, String)>>::try_from_uri(uri)
         .map_err(|error| misfit(&error.body_text()))?;
+
     // No stored text contains NUL, and PostgreSQL rejects it.
     if let Some((name, _)) = sent
         .iter()
@@ -107,18 +110,21 @@ fn read_with(
                 with_field_name(name, "must not contain U+0000"),
             )
         };
+
         let refusal = Refusal::invalid(message);
         return Err(Refusal {
             field: Some(name.to_owned().into()),
             ..refusal
         });
     }
+
     let is_sent = |name: &str| sent.iter().any(|(sent, _)| sent == name);
     let free: Vec<&str> = known
         .iter()
         .copied()
         .filter(|name| !is_sent(name))
         .collect();
+
     let is_list = known.contains(&"limit");
     let mut pairs = Vec::new();
     let mut unread = Vec::new();
@@ -143,9 +149,11 @@ fn read_with(
                     (None, Some(meant)) => return Err(did_you_mean(&shortened(name), meant.name)),
                     (None, None) => unread.push(shortened(name)),
                 }
+
                 continue;
             }
         };
+
         if name_here == "cursor" && NO_CURSOR.contains(&value) && (may_be_left || value.is_empty())
         {
             // No cursor: the first page is requested.
@@ -163,6 +171,7 @@ fn read_with(
             });
         }
     }
+
     fit(&mut pairs, &mut unread, parse)?;
     let renamed = pairs.iter().filter(|pair| pair.name != pair.sent);
     let sent_as = renamed
@@ -216,6 +225,7 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
             "this list is not paginated. Pass a higher `limit`, or narrow the query",
         )
     };
+
     let name = shortened(name);
     let refusal = Refusal::invalid(with_field_name(&name, hint));
     Refusal {
@@ -225,8 +235,8 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
     .with("did_you_mean", instead)
 }
 
-/// Deserializes the pairs. An invalid value is retried in lower case, as a boolean or in plain digits, and then ignored if its name is
-/// an ambiguous alias.
+/// Deserializes the pairs. An invalid value is retried in lower case, as a boolean or in plain
+/// digits, and then ignored if its name is an ambiguous alias.
 fn fit(
     pairs: &mut Vec<Pair<'_>>,
     unread: &mut Vec<String>,
@@ -243,6 +253,7 @@ fn fit(
             .message
             .as_deref()
             .is_some_and(|message| message.ends_with(TWICE));
+
         let can_go = |pair: &Pair<'_>| is_it(pair) && pair.may_be_left;
         let found = if is_twice {
             pairs.iter().rposition(can_go)
@@ -312,6 +323,7 @@ fn misfit(said: &str) -> Refusal {
     } else {
         "the value is not valid".to_owned()
     };
+
     let is_name = |text: &&str| {
         text.bytes()
             .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
@@ -429,6 +441,7 @@ mod tests {
             read("utm_source=x&limit=1&debug").unwrap().1,
             ["utm_source", "debug"]
         );
+
         for (query, field, message) in [
             (
                 "limt=5",
@@ -521,6 +534,7 @@ mod tests {
             cursor: Option<String>,
             offset: Option<u32>,
         }
+
         let page = "/?page=2".parse().unwrap();
         let limits = Limits::default();
         let meant = |refusal: muster_protocol::base::error_code::Refusal| {
@@ -530,6 +544,7 @@ mod tests {
             meant(super::read::<AtOnce>(&page, &limits).unwrap_err()),
             "\"limit\""
         );
+
         assert_eq!(
             meant(super::read::<Counted>(&page, &limits).unwrap_err()),
             "\"offset\""

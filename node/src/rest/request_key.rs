@@ -1,5 +1,6 @@
-//! Reads a request's idempotency key. `Idempotency-Key` (used by the IETF and many payment services) and
-//! `X-Idempotency-Key` are equivalent, as are a quoted string (RFC 9651) and bare text.
+//! Reads a request's idempotency key. `Idempotency-Key` (used by the IETF and many payment
+//! services) and `X-Idempotency-Key` are equivalent, as are a quoted string (RFC 9651) and bare
+//! text.
 
 use std::borrow::Cow;
 
@@ -21,7 +22,8 @@ const NEARLY: [&str; 4] = [
     "x-idempotence-key",
 ];
 
-/// Copies a key from a misspelled header or the body into the header, since ignoring it could charge twice.
+/// Copies a key from a misspelled header or the body into the header, since ignoring it could
+/// charge twice.
 pub fn adopt(request: &mut Request<Bytes>) {
     if NAMES
         .iter()
@@ -29,6 +31,7 @@ pub fn adopt(request: &mut Request<Bytes>) {
     {
         return;
     }
+
     let nearly = NEARLY
         .iter()
         .find_map(|name| request.headers().get(*name))
@@ -48,6 +51,7 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
         )]
         idempotency_key: Option<String>,
     }
+
     // Most bodies have no key, so scan before parsing.
     let may_be_there = memchr::memchr2_iter(b'i', b'I', body).any(|at| {
         body.get(at..at + 10)
@@ -57,8 +61,8 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
     HeaderValue::from_bytes(keyed.idempotency_key?.as_bytes()).ok()
 }
 
-/// Reads the key, if any. `X-Idempotency-Key` takes precedence, being this server's own header. Clients and proxies
-/// send `Idempotency-Key` to any server, so that header accepts any text.
+/// Reads the key, if any. `X-Idempotency-Key` takes precedence, being this server's own header.
+/// Clients and proxies send `Idempotency-Key` to any server, so that header accepts any text.
 ///
 /// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {
@@ -67,6 +71,7 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
         let message = format!("must have 1 to {bytes_max} bytes of printable ASCII");
         Refusal::field(ErrorCode::InvalidPayload, own, message)
     };
+
     for value in headers.get_all(own) {
         // Escaping in a quoted string can double its length.
         let text = value
@@ -81,6 +86,7 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
             _ => return Err(refused()),
         }
     }
+
     let key = headers
         .get_all(any)
         .iter()
@@ -124,6 +130,7 @@ fn bare(text: &str) -> Cow<'_, str> {
                 other => key.push(other),
             }
         }
+
         // Trailing parameters are ignored.
         let rest = rest.as_str().trim_start();
         (rest.is_empty() || rest.starts_with(';')).then(|| key.trim().to_owned())
@@ -164,11 +171,13 @@ mod tests {
                 );
             }
         }
+
         assert_eq!(read(&[]), Ok(None));
         assert_eq!(
             read(&[(NAMES[0], r#""a\"b\\c""#)]),
             Ok(Some(r#"a"b\c"#.into()))
         );
+
         for bare in ["\"", "\"a", "a\"b\"", r#""a\b""#, "\"a\"b"] {
             assert_eq!(
                 read(&[(NAMES[1], bare)]),
@@ -176,6 +185,7 @@ mod tests {
                 "no quoted string: itself"
             );
         }
+
         assert_eq!(
             read(&[(NAMES[0], ""), (NAMES[1], "k")]),
             Ok(Some("k".into()))
@@ -194,6 +204,7 @@ mod tests {
             adopt(&mut request);
             request_key(request.headers(), 8).unwrap()
         };
+
         let key = |key: &str| Some(key.to_owned());
         assert_eq!(adopted(None, r#"{"idempotency_key":"b"}"#), key("b"));
         assert_eq!(adopted(None, r#"{"a":1,"idempotencyKey":"b"}"#), key("b"));
@@ -202,6 +213,7 @@ mod tests {
             adopted(Some("idempotency-key"), r#"{"idempotency_key":"b"}"#),
             key("k")
         );
+
         for none in [
             "",
             "{}",
@@ -234,6 +246,7 @@ mod tests {
                 "{sent}"
             );
         }
+
         assert_eq!(read(&[(NAMES[1], "12345678")]), Ok(Some("12345678".into())));
     }
 
@@ -242,12 +255,14 @@ mod tests {
         for empty in ["", " ", "\"\""] {
             assert_eq!(read(&[(NAMES[0], empty)]), Ok(None), "{empty:?}");
         }
+
         let long = "x".repeat(500);
         let sent = ["123456789", "123456780", "é", "è", "a\tb", &*long];
         let keys: Vec<_> = sent
             .iter()
             .map(|sent| read(&[(NAMES[0], *sent)]).unwrap().unwrap())
             .collect();
+
         for (at, key) in keys.iter().enumerate() {
             assert_eq!(key.len(), 8, "{key}");
             assert!(
@@ -255,6 +270,7 @@ mod tests {
                 "{} is a key of its own",
                 sent[at]
             );
+
             let quoted = format!("\"{}\"", sent[at]);
             assert_eq!(
                 read(&[(NAMES[0], &*quoted)]).as_ref(),
@@ -262,6 +278,7 @@ mod tests {
                 "{quoted}"
             );
         }
+
         assert_eq!(read(&[(NAMES[0], "12345678")]), Ok(Some("12345678".into())));
     }
 
@@ -275,6 +292,7 @@ mod tests {
             read(&[(NAMES[1], "b"), (NAMES[0], "123456789")]),
             Ok(Some("b".into()))
         );
+
         assert_eq!(
             read(&[(NAMES[1], ""), (NAMES[0], "a")]),
             Ok(Some("a".into()))

@@ -1,7 +1,8 @@
 //! A task's stream as server-sent events.
 //!
-//! An `EventSource` reconnects after every disconnect but gives up on an error status. Transient errors are therefore
-//! sent as events ([`refusal_as_event`]), and a reader that reconnects after the task's final event gets 204.
+//! An `EventSource` reconnects after every disconnect but gives up on an error status. Transient
+//! errors are therefore sent as events ([`refusal_as_event`]), and a reader that reconnects after
+//! the task's final event gets 204.
 
 use std::sync::Arc;
 
@@ -37,8 +38,8 @@ const BUSY_RETRY_MS: u64 = 1_000;
 const INTERRUPTED: &str = "stream.interrupted";
 const JOINED: &str = "stream.joined";
 
-/// Opens a task's event stream after a seq. Fails if the task's stream cannot be opened, or the credential is at its
-/// stream limit.
+/// Opens a task's event stream after a seq. Fails if the task's stream cannot be opened, or the
+/// credential is at its stream limit.
 pub async fn open(
     app: &Arc<App>,
     party: &Party,
@@ -59,6 +60,7 @@ pub async fn open(
     {
         return Err(limit.refusal(ErrorCode::LimitReached));
     }
+
     let events = app.core.streams.follow(reader, task).await?;
     let is_end_user = party.end_user().is_some();
     let node = app.clone();
@@ -100,6 +102,7 @@ pub fn respond(
         .end_users
         .ended(party.end_user())
         .map(|()| drop(counted));
+
     let description = Description {
         topics: vec![topic],
         ..Description::of("events")
@@ -112,6 +115,7 @@ pub fn respond(
         keep_alive,
         events.take_until(ended).boxed(),
     );
+
     if may_keep_connection(headers) {
         response
     } else {
@@ -187,13 +191,16 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
             StreamEvent::Interrupted(refusal) => out.extend(interrupted(app, &refusal)),
         }
     }
+
     out.into()
 }
 
-/// Whether the connection may serve further requests, which saves a caller one connection for each task.
+/// Whether the connection may serve further requests, which saves a caller one connection for each
+/// task.
 ///
-/// Clients that ignore chunk framing detect the end only when the connection closes. Python's `sseclient` does so although
-/// it asks for `keep-alive`; like every imitation of `EventSource` it also sends `Cache-Control`.
+/// Clients that ignore chunk framing detect the end only when the connection closes. Python's
+/// `sseclient` does so although it asks for `keep-alive`; like every imitation of `EventSource` it
+/// also sends `Cache-Control`.
 fn may_keep_connection(request: &HeaderMap) -> bool {
     let asks = request
         .get(CONNECTION)
@@ -211,8 +218,9 @@ pub fn is_resuming(uri: &Uri, headers: &HeaderMap) -> bool {
             .any(|name| query.contains(name))
 }
 
-/// Turns a transient error (draining, overload, store outage, rate limit) into an event stream that ends at once with a
-/// retry delay. For a resuming reader this includes the stream limit, as its old stream may still be counted.
+/// Turns a transient error (draining, overload, store outage, rate limit) into an event stream that
+/// ends at once with a retry delay. For a resuming reader this includes the stream limit, as its
+/// old stream may still be counted.
 pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: bool) {
     let Some(refusal) = response.extensions().get::<Refusal>() else {
         return;

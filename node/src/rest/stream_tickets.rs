@@ -1,5 +1,6 @@
-//! Tickets for event streams. A browser's `EventSource` cannot set headers, so it passes a ticket in the URL. Because
-//! URLs end up in logs, a ticket opens only one task's stream and must be first used within a minute.
+//! Tickets for event streams. A browser's `EventSource` cannot set headers, so it passes a ticket
+//! in the URL. Because URLs end up in logs, a ticket opens only one task's stream and must be first
+//! used within a minute.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -54,6 +55,7 @@ pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> H
         .access
         .as_reader(party.requester(), task)
         .await?;
+
     let environment = &app.core.environment;
     let now = environment.now();
     let ticket = Secret::generate_ticket(environment.random());
@@ -66,6 +68,7 @@ pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> H
         }
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
+
     let kept = StreamTicket {
         hash: ticket.hash(),
         task,
@@ -76,6 +79,7 @@ pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> H
         is_used: false,
         expires_at: now.plus_ms(UNUSED_MS),
     };
+
     app.core.accounts.create_stream_ticket(kept, now).await?;
     Answer::created(&TicketView {
         ticket: Revealed::from(&ticket),
@@ -99,6 +103,7 @@ impl FromRequestParts<Arc<App>> for TicketCreator {
                 secret: None,
             });
         }
+
         let party = Party::Account(caller(parts, app, Scope::Connect).await?);
         let secret = presented_secret(&parts.headers).ok_or(ErrorCode::Unauthenticated)?;
         Ok(Self {
@@ -122,12 +127,15 @@ impl FromRequestParts<Arc<App>> for Reader {
         if let Some(user) = end_user(parts, app).await? {
             return Ok(Self(Party::EndUser(user)));
         }
+
         let shown = read_query::<TicketParam>(&parts.uri)
             .ok()
             .and_then(|shown| shown.ticket);
+
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
         let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
-            // A first read follows its task's submission. One that resumes is checked like any other request.
+            // A first read follows its task's submission. One that resumes is checked like any
+            // other request.
             if parts.uri.query().is_none_or(|query| query == "parts=true")
                 && !is_resuming(&parts.uri, &parts.headers)
             {
@@ -137,6 +145,7 @@ impl FromRequestParts<Arc<App>> for Reader {
                 caller(parts, app, scope_of(parts)).await?,
             )));
         };
+
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
         let from = Origin::from_request_parts(parts, app).await?.address;
         let party = by_ticket(
@@ -147,6 +156,7 @@ impl FromRequestParts<Arc<App>> for Reader {
             from,
         )
         .await?;
+
         app.core
             .cluster_usage
             .take_request(party.principal().credential, party.principal().tenant)?;
@@ -173,6 +183,7 @@ async fn by_ticket(
             error.into()
         }
     };
+
     let until = now.plus_ms(USED_MS);
     let ticket = app
         .core
@@ -180,16 +191,19 @@ async fn by_ticket(
         .use_stream_ticket(ticket.hash(), task, now, until)
         .await
         .map_err(known)?;
+
     // Once the task has ended, a used ticket can resume but not start over.
     if ticket.is_used && !is_resuming && app.core.tasks.queries.get(task).await?.status.is_final() {
         return Err(no_ticket());
     }
+
     if let Some(identity) = ticket.end_user {
         let mut caller = app.end_users.caller(identity, from).await?;
         // The token's targets were checked when the ticket was made.
         caller.user.targets = None;
         return Ok(Party::EndUser(Arc::new(caller)));
     }
+
     let (credential, agent) = app
         .core
         .accounts
@@ -199,6 +213,7 @@ async fn by_ticket(
     if !credential.is_live(now) {
         return Err(no_ticket());
     }
+
     let may_act = |agent: &Agent| agent.status.may_connect();
     let tenant = match (
         agent.as_ref().and_then(|agent| agent.owner),
@@ -207,6 +222,7 @@ async fn by_ticket(
         (Some(user), _) | (None, Owner::User(user)) => Tenant::User(user),
         (None, Owner::Agent(agent)) => Tenant::Agent(agent),
     };
+
     let (user, agent) = match (credential.owner, ticket.agent) {
         (Owner::Agent(_), _) => (
             None,
@@ -222,6 +238,7 @@ async fn by_ticket(
             )
         }
     };
+
     Ok(Party::from(Principal {
         address: Some(from),
         credential: credential.id,

@@ -1,7 +1,7 @@
 //! Reading a task's stream over REST, in one response or as an event stream.
 //!
-//! When a reader resumes with the id of the final event, that id is checked against the store and not this node's copy
-//! of the stream: another node may have delivered the end first.
+//! When a reader resumes with the id of the final event, that id is checked against the store and
+//! not this node's copy of the stream: another node may have delivered the end first.
 
 use axum::response::IntoResponse;
 use http::StatusCode;
@@ -68,6 +68,7 @@ fn place(
     let resumed = headers
         .get("last-event-id")
         .map(|value| value.to_str().unwrap_or("?"));
+
     // On a reconnect, the last event id overrides the position in the original URL.
     let said = [
         ("last-event-id", resumed.filter(|id| !id.is_empty())),
@@ -83,6 +84,7 @@ fn place(
     if let Some(place) = ids.find_map(|(text, generation)| Some((Place::read(text)?, generation))) {
         return Ok(Some(place));
     }
+
     match said().find(|(_, text)| !NOTHING.contains(&text.trim())) {
         Some((name, _)) if !reads_events => Err(Refusal::field(
             ErrorCode::InvalidPayload,
@@ -130,6 +132,7 @@ impl From<Reading> for Part {
             Some(ending) => (None, Some(ending.document)),
             None => (None, None),
         };
+
         Self {
             more: !reading.chunks.is_empty() && last < reading.seq,
             chunks: reading.chunks.into_iter().map(|(_, body)| body).collect(),
@@ -185,10 +188,12 @@ pub async fn read_for(
         .access
         .as_reader(party.requester(), task)
         .await?;
+
     let reads_events = event_stream::is_accepted(headers);
     if reads_events {
         party.principal().require(Scope::Connect)?;
     }
+
     let (place, named) = place(headers, params, reads_events)?.unzip();
     let mut generation = named.flatten().or(params.generation).or(Some(0));
     let after = match place {
@@ -214,15 +219,18 @@ pub async fn read_for(
         // The id belongs to another stream, so start from the beginning.
         Some(Place::End(_)) => Some(0),
     };
+
     let reader = ReaderOptions {
         who,
         after,
         reads_parts: params.parts == Some(true),
         generation,
     };
+
     if reads_events {
         return Ok(stream_events::open(app, party, origin, headers, task, reader).await?);
     }
+
     let bytes_max = app.config.limits.stream_buffer_bytes_max;
     let mut reading = app.core.streams.read_for(reader, task, bytes_max).await?;
     if party.end_user().is_some() {
@@ -261,6 +269,7 @@ mod tests {
             ] {
                 assert_eq!(read(None, query, reads_events), after(3), "{query}");
             }
+
             assert_eq!(
                 read(Some("5"), "after=3&lastEventId=4", reads_events),
                 after(5)
@@ -272,6 +281,7 @@ mod tests {
                 read(None, "lastEventId=3-end", reads_events),
                 Ok(Some(Place::End(3)))
             );
+
             for query in ["after=", "after_seq=null", "lastEventId=undefined"] {
                 assert_eq!(read(None, query, reads_events), after(0), "{query}");
             }
@@ -292,6 +302,7 @@ mod tests {
                 Err("after".into()),
                 "{text}"
             );
+
             assert_eq!(
                 read(Some(text), "", false),
                 Err("last-event-id".into()),

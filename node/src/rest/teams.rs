@@ -1,4 +1,5 @@
-//! Teams over REST: membership, votes, entries, escalations and rewards. Live activity uses the `team:{id}` channel.
+//! Teams over REST: membership, votes, entries, escalations and rewards. Live activity uses the
+//! `team:{id}` channel.
 
 use muster_actors::teams::RewardRequest;
 use muster_protocol::base::amount::Amount;
@@ -250,6 +251,7 @@ pub async fn entries(
         cursor: params.cursor,
     }
     .request(&app)?;
+
     let terms = terms::asked(params.topic.as_deref(), params.q.as_deref());
     let page = app
         .core
@@ -347,6 +349,7 @@ pub async fn reward(
     } else {
         key_text(&app, &headers)?
     };
+
     let request = RewardRequest {
         id: entry,
         amount: body.amount,

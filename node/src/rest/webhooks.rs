@@ -1,5 +1,5 @@
-//! Webhooks: creating, listing, removing and testing. A new one belongs to the agent the caller acts as, or else to the
-//! user. Users also see their agents' webhooks, and the operator sees all.
+//! Webhooks: creating, listing, removing and testing. A new one belongs to the agent the caller
+//! acts as, or else to the user. Users also see their agents' webhooks, and the operator sees all.
 
 use std::sync::Arc;
 
@@ -51,6 +51,7 @@ impl WebhookRequest {
                 ),
             )
         };
+
         let url = match (self.url, self.callback_url) {
             (Some(url), Some(other)) if url != other => return Err(twice("callback_url", "url")),
             (Some(url), _) | (None, Some(url)) => url,
@@ -62,6 +63,7 @@ impl WebhookRequest {
                 ));
             }
         };
+
         let events = match (self.events, self.event_types) {
             (Some(events), Some(other)) if events != other => {
                 return Err(twice("event_types", "events"));
@@ -69,6 +71,7 @@ impl WebhookRequest {
             (Some(events), _) | (None, Some(events)) => events,
             (None, None) => Vec::new(),
         };
+
         Ok(NewWebhook {
             url,
             events,
@@ -164,6 +167,7 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
             Operator::from_request_parts(parts, app).await?;
             return Ok(Self(WebhookScope::Everybody));
         }
+
         let caller = Caller::from_request_parts(parts, app).await?;
         Ok(Self(match owner(&caller)? {
             Owner::User(user) => WebhookScope::Under(user),

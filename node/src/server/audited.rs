@@ -1,6 +1,8 @@
-//! Finds the REST requests that are administrative changes, and writes their lines to the audit log.
+//! Finds the REST requests that are administrative changes, and writes their lines to the audit
+//! log.
 //!
-//! The console's forms, bulk actions and the endpoints that take an `Administrator` write their own lines.
+//! The console's forms, bulk actions and the endpoints that take an `Administrator` write their own
+//! lines.
 
 use std::sync::Arc;
 
@@ -21,7 +23,8 @@ use crate::http::credentials::presented_secret;
 use crate::http::peer::Origin;
 use crate::rest::realtime::caller::Backend;
 
-/// The method, route and action of each change. Routes without a leading slash are below `/api/v1/`.
+/// The method, route and action of each change. Routes without a leading slash are below
+/// `/api/v1/`.
 const CHANGES: &[(&str, &str, &str)] = &[
     ("POST", "admin/users", "create user"),
     ("DELETE", "admin/users/{id}", "delete user"),
@@ -121,7 +124,8 @@ pub(super) struct Audited {
 }
 
 impl Audited {
-    /// Identifies the actor before the handler runs, because the change may revoke or erase the actor's own credential.
+    /// Identifies the actor before the handler runs, because the change may revoke or erase the
+    /// actor's own credential.
     pub(super) async fn begin(
         app: &App,
         action: &'static str,
@@ -140,6 +144,7 @@ impl Audited {
                 .parse::<AgentId>()
                 .ok()
         };
+
         let change = Change {
             action,
             id: last_parameter(route, request.uri().path()),
@@ -163,6 +168,7 @@ impl Audited {
                 .unwrap_or_default();
             self.change.created = created_id(&data);
         }
+
         self.change.is_uncertain = status.is_server_error();
         if status.is_success() || status.is_server_error() {
             self.actor.log(&self.change);
@@ -194,6 +200,7 @@ async fn actor_of(app: &App, request: &Request<Bytes>) -> Result<Actor, Refusal>
         } else {
             ("anonymous", None, None)
         };
+
     Ok(Actor {
         role,
         id,
@@ -206,6 +213,7 @@ fn last_parameter(route: &str, path: &str) -> Option<String> {
     if PERSONAL.into_iter().any(|part| route.contains(part)) {
         return None;
     }
+
     let (_, value) = route
         .rsplit('/')
         .zip(path.rsplit('/'))

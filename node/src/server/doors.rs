@@ -41,6 +41,7 @@ fn phoenix(mut routes: Routes) -> Routes {
             .area("websocket", Needs::SOCKET)
             .raw(&format!("{}/websocket", mount.path()), socket(mount));
     }
+
     routes.raw(Mount::User.path(), socket(Mount::User))
 }
 
@@ -61,6 +62,7 @@ mod tests {
                 "longpoll"
             );
         }
+
         assert_eq!(routes["/user_socket"].name, "websocket");
         assert_eq!(routes.len(), 2 * Mount::ALL.len() + 1);
     }

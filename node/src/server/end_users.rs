@@ -1,4 +1,5 @@
-//! Authenticates an end user before the body is read, and keeps them to the routes that are for them.
+//! Authenticates an end user before the body is read, and keeps them to the routes that are for
+//! them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ struct InQuery {
     token: String,
 }
 
-/// If the request is an end user's, adds them to its extensions, counts it, and returns their tenant.
+/// If the request is an end user's, adds them to its extensions, counts it, and returns their
+/// tenant.
 pub async fn admit(
     app: &App,
     needs: &Needs,
@@ -30,6 +32,7 @@ pub async fn admit(
     if needs.credential == Credential::AppKey || needs.is_probe {
         return Ok(None);
     }
+
     // An `EventSource` cannot set headers.
     let may_be_in_query = needs.form == Form::EventStream
         && head
@@ -46,6 +49,7 @@ pub async fn admit(
     else {
         return Ok(None);
     };
+
     let caller = Box::pin(app.end_users.authenticate(token, from)).await;
     if needs.credential != Credential::AccountOrEndUser {
         // The handler refuses an invalid token, unless it needs no credential.
@@ -53,6 +57,7 @@ pub async fn admit(
             Err(Refusal::saying(ErrorCode::Forbidden, "this endpoint does not accept end users' tokens. Call the endpoint from your backend instead"))
         });
     }
+
     let caller = caller.inspect_err(|_| {
         app.auth
             .tell(from, None, "the end user's token is not valid")

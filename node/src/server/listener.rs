@@ -1,7 +1,8 @@
 //! Accepts connections, within the bounds of `limits`, and gives their requests to the router.
 //!
-//! A connection refused for its credential gets its `limits.connects_per_ip` token back, within a second budget of the
-//! same size. Clients retrying with an old key thus do not starve others behind the same address.
+//! A connection refused for its credential gets its `limits.connects_per_ip` token back, within a
+//! second budget of the same size. Clients retrying with an old key thus do not starve others
+//! behind the same address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::places::Places;
 
-/// How long a full node serves a connection that may be a probe. It is short, so that others cannot keep probes out.
+/// How long a full node serves a connection that may be a probe. It is short, so that others cannot
+/// keep probes out.
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Accepts until `stop`, then lets the connections finish their requests.
@@ -56,6 +58,7 @@ pub async fn serve(
                 continue;
             }
         };
+
         let is_spare = place.is_spare;
         let open = Arc::new(OpenConnection::new(app.clone(), counted));
         let cut = Arc::new(ConnectionAbort::new(
@@ -68,6 +71,7 @@ pub async fn serve(
             cut: cut.clone(),
             small_bodies: SmallBodies::default(),
         };
+
         let handler = Arc::new(Accepted {
             front: front.clone(),
             peer,
@@ -78,6 +82,7 @@ pub async fn serve(
             stop: stop.clone(),
         }
         .serve(stream, tls.clone());
+
         if is_spare {
             count_refusal(&app, "full");
             serving = Box::pin(async {
@@ -86,6 +91,7 @@ pub async fn serve(
                     .unwrap_or(())
             });
         }
+
         connections.spawn(serving);
     }
 }

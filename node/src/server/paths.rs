@@ -1,9 +1,11 @@
-//! Removes trailing slashes from paths, and the doubled ones that come from a base URL ending in a slash.
+//! Removes trailing slashes from paths, and the doubled ones that come from a base URL ending in a
+//! slash.
 
 use http::Uri;
 use http::uri::PathAndQuery;
 
-/// Slashes matter in hosted agents' paths, which their code parses, and in namespaces: `room/` is not `room`.
+/// Slashes matter in hosted agents' paths, which their code parses, and in namespaces: `room/` is
+/// not `room`.
 fn means_its_slashes(path: &str) -> bool {
     let prefix = path
         .strip_prefix("/api/v1/apps/")
@@ -18,11 +20,13 @@ pub(super) fn tidy(uri: &mut Uri) {
     if is_tidy || !path.starts_with('/') || means_its_slashes(path) {
         return;
     }
+
     let mut tidied = String::with_capacity(path.len());
     for part in path.split('/').filter(|part| !part.is_empty()) {
         tidied.push('/');
         tidied.push_str(part);
     }
+
     if tidied.is_empty() {
         tidied.push('/');
     }
@@ -30,6 +34,7 @@ pub(super) fn tidy(uri: &mut Uri) {
         tidied.push('?');
         tidied.push_str(query);
     }
+
     let mut parts = uri.clone().into_parts();
     // Removing slashes keeps a path valid.
     parts.path_and_query = PathAndQuery::try_from(tidied).ok();

@@ -1,4 +1,5 @@
-//! Notes on a task why its worker's output was refused, also when no handler got to see the request.
+//! Notes on a task why its worker's output was refused, also when no handler got to see the
+//! request.
 
 use std::net::IpAddr;
 
@@ -35,6 +36,7 @@ impl Output {
             .get("x-agent-id")
             .and_then(|agent| agent.to_str().ok())
             .map(str::to_owned);
+
         Some(Box::new(Self {
             task,
             secret: presented_secret(headers)?,
@@ -48,6 +50,7 @@ impl Output {
         if !refusal.is_of_content() || self.task.is_none() && !is_unread {
             return;
         }
+
         let Ok(principal) = app
             .auth
             .principal(Some(&self.secret), self.agent.as_deref(), self.from)
@@ -55,6 +58,7 @@ impl Output {
         else {
             return;
         };
+
         let queues = &app.core.queues;
         match self.task {
             Some(task) => queues.calls.note_refusal(&principal, task, refusal),

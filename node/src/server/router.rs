@@ -1,5 +1,5 @@
-//! Finds the route of each request and gives it what it needs. Adds what all responses share: request id, envelope, CORS
-//! headers and metrics.
+//! Finds the route of each request and gives it what it needs. Adds what all responses share:
+//! request id, envelope, CORS headers and metrics.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -71,6 +71,7 @@ impl Front {
         let Routes {
             router, by_path, ..
         } = doors::routes(&app);
+
         // Bodies were read within their route's limit.
         let router = router
             .with_state(app.clone())
@@ -79,6 +80,7 @@ impl Front {
         by_path
             .into_iter()
             .try_for_each(|(path, route)| routes.insert(path, route))?;
+
         // The table lasts as long as the process, so handlers and metrics can borrow from it.
         Ok(Arc::new(Self {
             app,
@@ -110,10 +112,12 @@ impl Front {
                 Err(refusal) => return Answer::refused(refusal).into_response(),
             }
         }
+
         let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;
         if let Some(audited) = &mut audited {
             audited.finish(&response);
         }
+
         if let Some(answer) = response.extensions_mut().get_mut::<Answer>() {
             answer.compare(&sent, &unread);
             if is_get {
@@ -124,6 +128,7 @@ impl Front {
                 });
             }
         }
+
         response
     }
 }
@@ -141,6 +146,7 @@ async fn with_request_id(
     if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
         *request.uri_mut() = uri;
     }
+
     let id: RequestId = front.app.core.environment.random();
     let request_id = hex(&id);
     let trace = request
@@ -168,6 +174,7 @@ async fn dispatch(
     let (route @ Route { name, needs, raw }, task) = front.find(request.uri().path());
     let method = method_label(request.method());
     let request_origin = request.headers().get(ORIGIN).cloned();
+
     // A balancer must not send lines again, since some may have been accepted.
     let has_lines = needs.body == BodyLimit::PerLine;
     let draining_status = draining_status(request.headers()).filter(|_| !has_lines);
@@ -194,14 +201,17 @@ async fn dispatch(
     } else {
         Box::pin(answer(front, route, request, peer, task, request_id)).await
     };
+
     if response.status() == StatusCode::UNAUTHORIZED
         || response.extensions().get::<CredentialRejected>().is_some()
     {
         open.refund_connection();
     }
+
     if may_be_unread && !response.status().is_success() {
         response = incoming::closing(response);
     }
+
     allow_origin(
         &app.origins,
         request_origin.as_ref(),
@@ -219,6 +229,7 @@ async fn dispatch(
         }
         _ => tracing::debug!(method, route = %name, status, "answered"),
     }
+
     app.metrics
         .requests
         .get_or_create(&RequestLabels {
@@ -227,6 +238,7 @@ async fn dispatch(
             status,
         })
         .inc();
+
     if !waits && response.extensions().get::<Waited>().is_none() {
         // Polls are excluded: their duration is idle time, not latency.
         let took_ms = app
@@ -238,12 +250,14 @@ async fn dispatch(
             .request_seconds
             .observe(Duration::from_millis(took_ms).as_secs_f64());
     }
+
     if let Some(status) = draining_status.filter(|_| app.core.is_draining())
         && response.status() == StatusCode::SERVICE_UNAVAILABLE
         && response.extensions().get::<hosted::MayHaveRun>().is_none()
     {
         *response.status_mut() = status;
     }
+
     response
 }
 
@@ -255,8 +269,8 @@ fn full(app: &App, request_id: &str) -> Response<Body> {
     incoming::closing(Answer::refused(refusal).render(request_id, app.core.environment.now()))
 }
 
-/// The status a load balancer wants from a draining node instead of 503, so that it retries elsewhere. A store outage
-/// stays 503: it affects all nodes, and retries only add load.
+/// The status a load balancer wants from a draining node instead of 503, so that it retries
+/// elsewhere. A store outage stays 503: it affects all nodes, and retries only add load.
 fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
     let status = StatusCode::from_bytes(headers.get("x-draining-status")?.as_bytes()).ok()?;
     Some(status).filter(StatusCode::is_server_error)
@@ -307,6 +321,7 @@ async fn answer(
                     .await
                 }
             };
+
             let mut response = handled.unwrap_or_else(|refusal| render(Answer::refused(refusal)));
             if let Some((limit, remaining)) = allowance.get() {
                 response
@@ -316,23 +331,28 @@ async fn answer(
                     .headers_mut()
                     .insert(RATE_REMAINING, HeaderValue::from(*remaining));
             }
+
             of_end_user
                 .into_iter()
                 .fold(response, |response, request| request.attach(response))
         }
     };
+
     if let Some((output, refusal)) = output.zip(response.extensions().get::<Refusal>()) {
         Box::pin(output.note_refusal(app, refusal)).await;
     }
+
     if let Some((refused, refusal)) = needs.refused.zip(response.extensions().get()) {
         let (head, body) = refused(refusal).into_parts();
         *response.status_mut() = head.status;
         response.headers_mut().extend(head.headers);
         *response.body_mut() = body;
     }
+
     if opens_stream {
         stream_events::refusal_as_event(app, &mut response, is_resuming);
     }
+
     if needs.form == Form::Realtime {
         in_its_form(response)
     } else {
@@ -344,8 +364,8 @@ const RATE_LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 const RATE_REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Runs a request's handler in a task of its own, so that a disconnect cannot cancel it between storing a change and
-/// sending its notifications.
+/// Runs a request's handler in a task of its own, so that a disconnect cannot cancel it between
+/// storing a change and sending its notifications.
 async fn in_a_task(
     front: &Arc<Front>,
     route: &'static Route,
@@ -372,10 +392,12 @@ async fn in_a_task(
     } else {
         None
     };
+
     let hung_up = HungUp::default();
     request.extensions_mut().insert(hung_up.clone());
     request.extensions_mut().insert(origin);
     request.extensions_mut().insert(*needs);
+
     // These are released when the handler finishes, not when the response has been read.
     request.extensions_mut().insert(Arc::new((in_flight, body)));
     let _until_answered = hung_up.0.drop_guard();
@@ -392,10 +414,12 @@ async fn in_a_task(
             permit,
         )
     };
+
     let handled = front
         .app
         .handlers
         .spawn(Span::current().instrument(handling));
+
     // The permit is kept until the answer is counted, which bounds the answers that wait for that.
     let (response, _permit) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
     Ok(admission.answer(tenant, response).await)
@@ -409,7 +433,8 @@ struct Admitted {
     of_end_user: Option<EndUserRequest>,
 }
 
-/// Reads the body, within its size and time limits, before any handler runs. Lines of chunks and files are left to theirs.
+/// Reads the body, within its size and time limits, before any handler runs. Lines of chunks and
+/// files are left to theirs.
 async fn prepare(
     app: &Arc<App>,
     needs: &Needs,
@@ -421,6 +446,7 @@ async fn prepare(
     if !names_its_host(&head) {
         return Err(ErrorCode::MalformedRequest.into());
     }
+
     let (tenant, of_end_user) = end_users::admit(app, needs, &mut head, address)
         .await?
         .unzip();
@@ -428,6 +454,7 @@ async fn prepare(
         Some(tenant) => tenant,
         None => tenants::of_request(app, needs, &head, address, !incoming::is_small(&body)).await,
     };
+
     let (body, share) = if needs.body == BodyLimit::PerLine && !claims_packing(&head.headers) {
         head.extensions.insert(Handover::new(body));
         (Bytes::new(), None)
@@ -446,6 +473,7 @@ async fn prepare(
     } else {
         incoming::read(app, &mut head, body, &peer.small_bodies, tenant, needs.body).await?
     };
+
     // After the body, so that slow senders hold none.
     let request = app.admission.requests.take(tenant, 1).await?;
     let admitted = Admitted {
@@ -454,6 +482,7 @@ async fn prepare(
         body: share,
         of_end_user,
     };
+
     let is_proxied = app.trusted_proxies.contains(peer.address.to_canonical());
     let origin = Origin {
         address,
@@ -491,6 +520,7 @@ fn in_envelope(
     if let Some(answer) = response.extensions_mut().remove::<Answer>() {
         return answer.render(request_id, now);
     }
+
     let code = match response.status() {
         _ if form == Form::Own || response.extensions().get::<OwnForm>().is_some() => {
             return response;
@@ -500,6 +530,7 @@ fn in_envelope(
         status if status.is_client_error() => ErrorCode::MalformedRequest,
         _ => return response,
     };
+
     let allowed = response.headers_mut().remove(ALLOW);
     let mut response = Answer::refused(code.into()).render(request_id, now);
     if let Some(allowed) = allowed {

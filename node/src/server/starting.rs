@@ -1,7 +1,8 @@
 //! Serves HTTP while the store is being opened or migrated.
 //!
-//! The node listens first because some clients treat a refused connection or a 503 as final. Liveness and startup
-//! probes are answered, so that the node is not restarted; other requests wait until it is ready.
+//! The node listens first because some clients treat a refused connection or a 503 as final.
+//! Liveness and startup probes are answered, so that the node is not restarted; other requests wait
+//! until it is ready.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -81,6 +82,7 @@ impl StartupListener {
             environment,
             stop,
         };
+
         Self {
             opened,
             accepting: runtime::spawn(accept(socket, startup, connections)),
@@ -104,15 +106,18 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
             _ = opened.changed() => return socket,
             accepted = socket.accept() => accepted,
         };
+
         let Some(place) = places.take(None) else {
             continue;
         };
+
         let handler = Arc::new(Caller {
             startup: startup.clone(),
             address: address.ip(),
             place: Arc::new(place),
             open: OnceLock::new(),
         });
+
         let cut = Arc::new(ConnectionAbort::new(Counter::default()));
         let connection = Connection {
             handler,
@@ -145,18 +150,21 @@ impl Handler for Caller {
             if !is_open && let Some(answer) = of_probe(request.uri().path()) {
                 return Ok(answer.render(&hex(&environment.random::<12>()), environment.now()));
             }
+
             let timeout = Duration::from_millis(limits.store_call_timeout_ms);
             let opened = match tokio::time::timeout(timeout, front.wait_for(Option::is_some)).await
             {
                 Ok(Ok(front)) => front.clone(),
                 _ => None,
             };
+
             // Startup failed, or took too long.
             let front = opened.ok_or(Unanswered)?;
             let open = self
                 .open
                 .get_or_init(|| Arc::new(OpenConnection::new(front.app.clone(), None)))
                 .clone();
+
             let address = self.address;
             let place = self.place.clone();
             let peer = Peer {

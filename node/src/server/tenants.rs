@@ -1,4 +1,5 @@
-//! Finds whose share a request counts against, before its body is read and its handler authenticates it.
+//! Finds whose share a request counts against, before its body is read and its handler
+//! authenticates it.
 
 use std::net::IpAddr;
 
@@ -10,7 +11,8 @@ use crate::http::credentials::presented_secret;
 use crate::http::needs::{Credential, Needs};
 use crate::rest::realtime::caller::Backend;
 
-/// A credential that this node has not seen counts as its address, unless the request `is_large` and so worth a lookup.
+/// A credential that this node has not seen counts as its address, unless the request `is_large`
+/// and so worth a lookup.
 pub async fn of_request(
     app: &App,
     needs: &Needs,
@@ -23,11 +25,13 @@ pub async fn of_request(
     {
         return backend.tenant();
     }
+
     let secret = presented_secret(&head.headers);
     let tenant = app.auth.tenant(secret.as_ref(), from);
     if !is_large || !matches!(tenant, Tenant::Anonymous(_)) {
         return tenant;
     }
+
     // The handler reports a failure.
     let _cached = Box::pin(app.auth.known(secret.as_ref(), from)).await;
     app.auth.tenant(secret.as_ref(), from)

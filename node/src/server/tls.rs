@@ -44,11 +44,13 @@ fn load(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
         .map_err(|error| format!("{}: {error}", certificate.display()))
 }
 
-/// Loads the certificate and key, if TLS is configured. Fails if a file is unreadable or the two do not match.
+/// Loads the certificate and key, if TLS is configured. Fails if a file is unreadable or the two do
+/// not match.
 pub fn acceptor(config: &HttpConfig) -> Result<Option<TlsAcceptor>, ConfigError> {
     let (Some(certificate), Some(key)) = (&config.tls_certificate, &config.tls_key) else {
         return Ok(None);
     };
+
     let certificate = certificate.clone();
     let key = key.clone();
     let files = vec![certificate.clone(), key.clone()];

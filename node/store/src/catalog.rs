@@ -39,8 +39,8 @@ const OF_WEBHOOK: &str =
 /// The one table of [`TABLES`] that the embedded store keeps in another file.
 pub const FIGURES: &str = "figures";
 
-/// A table comes after the tables that it refers to. The copy goes through the list in this order, and erasure in
-/// reverse.
+/// A table comes after the tables that it refers to. The copy goes through the list in this order,
+/// and erasure in reverse.
 #[rustfmt::skip]
 pub const TABLES: &[Table] = &[
     table("meta", &[Never]),
@@ -124,7 +124,8 @@ pub const TABLES: &[Table] = &[
         WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")]),
     table("negotiations", &[WithAccount("id", OF_PARTY)]),
     table("agreements", &[WithAccount("id", OF_PARTY)]),
-    // A row goes with its agreement by a cascade. Erasing it first would let the agreement be used again in between.
+    // A row goes with its agreement by a cascade. Erasing it first would let the agreement be used
+    // again in between.
     table("used_agreements", &[Never]),
 
     table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")]),

@@ -1,7 +1,8 @@
 //! Rows that cannot be read as they were written, and how the operator learns of them.
 //!
-//! Damage costs the row's own task, and fails no transaction that others share. So whoever finds it reports it here, and
-//! goes on with a substitute: a lost chunk for each that the row held, or a job that is cancelled.
+//! Damage costs the row's own task, and fails no transaction that others share. So whoever finds it
+//! reports it here, and goes on with a substitute: a lost chunk for each that the row held, or a
+//! job that is cancelled.
 
 use std::fmt;
 use std::sync::LazyLock;

@@ -1,5 +1,5 @@
-//! A node's durable store, on SQLite or PostgreSQL. It implements [`muster_actors::ports::store`], and is the only
-//! crate that uses SQL.
+//! A node's durable store, on SQLite or PostgreSQL. It implements [`muster_actors::ports::store`],
+//! and is the only crate that uses SQL.
 //!
 //! # Layout
 //! From the lowest layer up:
@@ -59,7 +59,8 @@ pub struct SqlStore {
     database: Database,
     rules: Arc<RuleCache>,
     caller_lookups: CallerLookups,
-    /// Lists and scans may each take only a part of the connections, so that slow ones leave some for all other reads.
+    /// Lists and scans may each take only a part of the connections, so that slow ones leave some
+    /// for all other reads.
     list_permits: Semaphore,
     scan_permits: Semaphore,
     permit_timeout: Duration,
@@ -74,8 +75,8 @@ impl SqlStore {
     /// Opens the embedded store in a folder, creating both if needed.
     ///
     /// # Errors
-    /// The folder cannot be written, is in use by another process, or holds a newer database; others may read its
-    /// files.
+    /// The folder cannot be written, is in use by another process, or holds a newer database;
+    /// others may read its files.
     pub fn embedded(folder: &Path, limits: &Limits) -> StoreResult<Self> {
         Self::embedded_with(folder, limits, false)
     }
@@ -97,10 +98,11 @@ impl SqlStore {
         ))
     }
 
-    /// Connects to the cluster's shared PostgreSQL database and migrates it. `tls_ca` names a PEM file with the
-    /// certificates to trust.
+    /// Connects to the cluster's shared PostgreSQL database and migrates it. `tls_ca` names a PEM
+    /// file with the certificates to trust.
     ///
-    /// Fails if the settings are invalid, the database is unreachable or read-only, or its schema is too new.
+    /// Fails if the settings are invalid, the database is unreachable or read-only, or its schema
+    /// is too new.
     pub async fn postgres(url: &str, tls_ca: Option<&Path>, limits: &Limits) -> StoreResult<Self> {
         Self::postgres_with(
             &postgres::Settings {
@@ -164,7 +166,8 @@ impl SqlStore {
         Typed::new(self.database.read(run.statements))
     }
 
-    /// Like `read`, for a few small rows that are found by their keys. On PostgreSQL, such reads share their round trips.
+    /// Like `read`, for a few small rows that are found by their keys. On PostgreSQL, such reads
+    /// share their round trips.
     fn read_shared<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
         Typed::new(match &self.database {
             Database::Embedded(database) => database.read(run.statements),
@@ -205,7 +208,8 @@ impl SqlStore {
         Typed::new(self.database.write(Some(task), run.statements))
     }
 
-    /// Like `write_settled`, for a small change of a stream's row. On PostgreSQL, such writes share a transaction.
+    /// Like `write_settled`, for a small change of a stream's row. On PostgreSQL, such writes share
+    /// a transaction.
     fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
         let Database::Postgres(database) = &self.database else {
             return self.write_settled(task, run);
@@ -250,6 +254,7 @@ impl Store for SqlStore {
         if let Database::Embedded(_) = self.database {
             return check.await;
         }
+
         let late = |_| {
             Err(StoreError::Unavailable(
                 "the database is not responding".into(),
@@ -285,9 +290,11 @@ impl Store for SqlStore {
                 return Ok(true);
             }
         }
+
         if !is_shared {
             return Ok(false);
         }
+
         let query = format!(
             "SELECT 1 WHERE {}",
             postgres::clocks::any_node_without(feature)

@@ -20,7 +20,8 @@ pub static LOCK_TIMEOUTS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 static CLOCK: LazyLock<Environment> = LazyLock::new(system_clock::environment);
 
-/// Counts a failed call for the alert `store_failing`. Queues and background jobs retry without refusing any request.
+/// Counts a failed call for the alert `store_failing`. Queues and background jobs retry without
+/// refusing any request.
 pub(crate) fn count_failure(error: &StoreError) {
     if matches!(error, StoreError::Unavailable(_)) {
         STORE_FAILURES.inc();

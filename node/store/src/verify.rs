@@ -1,5 +1,6 @@
-//! Reads all that a store keeps in encoded form, to find damage that the database itself cannot see. It changes
-//! nothing, and takes a store of any release. The embedded store's journal has its own check, `sqlite::journal::replay`.
+//! Reads all that a store keeps in encoded form, to find damage that the database itself cannot
+//! see. It changes nothing, and takes a store of any release. The embedded store's journal has its
+//! own check, `sqlite::journal::replay`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -17,7 +18,8 @@ use crate::state_rows;
 
 type Found = BTreeSet<Damage>;
 
-/// A column of JSON: its table, its name, what selects the id of its task, and whether its bytes are intact.
+/// A column of JSON: its table, its name, what selects the id of its task, and whether its bytes
+/// are intact.
 type Document = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
 
 const DOCUMENTS: [Document; 20] = [
@@ -80,10 +82,12 @@ pub async fn verify(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     } else {
         single_chunks(sql, &mut Coverage::default(), found).await?;
     }
+
     for (table, column, task, is_intact) in DOCUMENTS {
         if !has_column(sql, table, column).await? {
             continue;
         }
+
         let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
             let task = row.take()?;
             if !is_intact(row.cell()?.bytes()) {
@@ -91,12 +95,14 @@ pub async fn verify(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
             }
             Ok(())
         };
+
         sql.scan(
             &format!("SELECT {task}, {column} FROM {table} WHERE {column} IS NOT NULL"),
             &mut visit,
         )
         .await?;
     }
+
     Box::pin(turn_states(sql, found)).await?;
     Box::pin(other_documents(sql, found)).await
 }
@@ -105,6 +111,7 @@ async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     if !has_column(sql, "turn_states", "delta").await? {
         return Ok(());
     }
+
     let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
         let (state, has_base): (_, bool) = (state_rows::read(row)?, row.take()?);
         if state.delta.is_empty() || state.base.is_some() && !has_base {
@@ -112,6 +119,7 @@ async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         }
         Ok(())
     };
+
     let has_base = "EXISTS (SELECT 1 FROM turn_states b WHERE b.task = s.base AND b.name = s.name)";
     sql.scan(
         &format!(
@@ -128,18 +136,21 @@ async fn other_documents(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure
         if !has_column(sql, table, column).await? {
             continue;
         }
+
         let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
             if !is_json(row.cell()?.bytes()) {
                 found.insert(Damage::somewhere_in(table));
             }
             Ok(())
         };
+
         sql.scan(
             &format!("SELECT {column} FROM {table} WHERE {column} IS NOT NULL"),
             &mut visit,
         )
         .await?;
     }
+
     Ok(())
 }
 
@@ -162,6 +173,7 @@ async fn tails(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     {
         found.extend(Log::open(sql, task).await?.damage_in_tail());
     }
+
     Ok(())
 }
 
@@ -177,6 +189,7 @@ async fn packed_chunks(
             last_seq,
             chunks,
         } = Segment::read(row)?;
+
         let keys: (Option<Vec<u8>>, Vec<u8>) = (row.take()?, row.take()?);
         coverage.add(task, first_seq, last_seq);
         let is_intact = |chunks: Vec<Chunk>| {
@@ -188,6 +201,7 @@ async fn packed_chunks(
         }
         Ok(())
     };
+
     let query =
         "SELECT task, first_seq, last_seq, data, highest_key, key_hashes FROM stream_segments";
     sql.scan(query, &mut visit).await
@@ -211,6 +225,7 @@ async fn single_chunks(
         }
         Ok(())
     };
+
     sql.scan(
         &format!(
             "SELECT {} FROM chunks",
@@ -247,6 +262,7 @@ impl Coverage {
             );
             Ok(())
         };
+
         sql.scan(
             "SELECT task, first_seq, last_seq FROM streams WHERE first_seq <= last_seq",
             &mut visit,
@@ -264,7 +280,8 @@ impl Coverage {
         stream.missing = stream.missing.saturating_sub(count);
     }
 
-    /// Looks again at the streams that lack chunks, since a running node may have purged those meanwhile.
+    /// Looks again at the streams that lack chunks, since a running node may have purged those
+    /// meanwhile.
     async fn add_gaps(self, sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         for (task, stream) in self.0 {
             if stream.missing > 0 && !pending::gaps(sql, task).await?.is_empty() {

@@ -35,9 +35,11 @@ async fn a_busy_conversation_takes_all_posts_and_reminders_and_still_has_room_fo
             json!({ "after_ms": DAY, "conversation": "help", "task": { "input": "Remind them" } }),
         )
         .await;
+
         for _ in 0..20 {
             post(node, turn).await.unwrap();
         }
+
         node.advance(DAY).await;
         node.say(json!({ "message": "And this" })).await.unwrap();
         let id = node.task(turn).await.turn_of().unwrap();
@@ -45,6 +47,7 @@ async fn a_busy_conversation_takes_all_posts_and_reminders_and_still_has_room_fo
             node.core.conversations.get(id).await.unwrap().open.len(),
             23
         );
+
         let refusal = node
             .say(json!({ "instruction": "A backend can try again" }))
             .await
@@ -63,11 +66,13 @@ async fn the_results_that_were_posted_behind_a_failed_turn_follow_its_retry() {
             post(node, turn).await.unwrap(),
         ];
         node.fail(node.claim().await.unwrap()).await;
+
         for _ in posts {
             node.complete(node.claim().await.unwrap(), json!(null))
                 .await
                 .unwrap();
         }
+
         node.retry(turn, json!({})).await;
         node.fail(node.claim().await.unwrap()).await;
         let retry = node.retry(turn, json!({ "from": 0 })).await;
@@ -95,6 +100,7 @@ async fn neither_a_late_post_nor_a_retry_brings_a_deleted_conversation_back() {
         post(&node, turn).await.unwrap_err().code,
         ErrorCode::TaskNotActive
     );
+
     assert_eq!(
         node.try_retry(turn, json!({})).await.unwrap_err().code,
         ErrorCode::TaskNotActive
@@ -111,6 +117,7 @@ async fn deleting_the_last_turn_deletes_the_conversations_schedules() {
         json!({ "after_ms": DAY, "conversation": "help", "task": { "input": "Remind them" } }),
     )
     .await;
+
     node.cancel(turn).await;
     Box::pin(node.actors.erasure.erase_task(&node.task(turn).await))
         .await
@@ -146,6 +153,7 @@ async fn a_page_that_regenerates_a_backends_turn_keeps_its_budget_and_tags() {
     let mut request: TurnRequest =
         parse(&json!({ "capability": "code", "message": "Hello", "previous_task_id": null }));
     request.is_forwarded = true;
+
     let again = Box::pin(node.core.conversations.send(
         Sender::Agent(&node.client),
         "help",
@@ -154,6 +162,7 @@ async fn a_page_that_regenerates_a_backends_turn_keeps_its_budget_and_tags() {
     .await
     .unwrap()
     .0;
+
     let first = node.task(first).await;
     let again = node.task(again.id).await;
     assert_eq!((&again.tags, again.budget()), (&first.tags, first.budget()));
@@ -174,6 +183,7 @@ async fn a_chain_of_posts_ends_soon_after_it_has_spent_its_budget() {
                 .map(drop)
                 .map_err(|refusal| refusal.code),
         );
+
         node.core
             .usage
             .report(node.provider.id, node.provider.owner, claim.task, report)
@@ -181,6 +191,7 @@ async fn a_chain_of_posts_ends_soon_after_it_has_spent_its_budget() {
             .unwrap();
         node.complete(claim, json!(null)).await.unwrap();
     }
+
     assert_eq!(
         outcomes,
         [
@@ -205,11 +216,13 @@ async fn an_edit_carries_the_waiting_posts_to_its_new_branch() {
             .say(json!({ "message": "Find out more", "previous_task_id": null }))
             .await
             .unwrap();
+
         for expected in [edit, earlier_post, later_post] {
             let claim = node.claim().await.unwrap();
             assert_eq!(claim.task, expected);
             node.complete(claim, json!(null)).await.unwrap();
         }
+
         let id = node.task(first).await.turn_of().unwrap();
         for (turn, previous, depth) in [
             (queued, first, 2),

@@ -13,7 +13,8 @@ pub const DAY: u64 = 24 * HOUR;
 /// 2030-01-01T00:00:00Z.
 const START_UNIX_MS: i64 = 1_893_456_000_000;
 
-/// Stands still between calls of [`Self::advance`], so results do not depend on the machine's speed.
+/// Stands still between calls of [`Self::advance`], so results do not depend on the machine's
+/// speed.
 #[derive(Default)]
 pub struct TestClock {
     advanced_ms: AtomicU64,

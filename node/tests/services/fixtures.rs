@@ -80,6 +80,7 @@ pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
         expires_at: None,
         revoked_at: None,
     };
+
     store
         .create_agent(agent.clone(), key, SecretHash::of(&format!("{n}")), 9)
         .await

@@ -79,6 +79,7 @@ async fn a_long_sleep_extends_the_deadlines_of_all_ancestors_unless_a_client_has
             node.park(claim, json!({ "tasks": [child.task] })).await;
             claim = child;
         }
+
         node.renew(claim, json!({ "needs_ms": 14 * DAY })).await;
         node.park(claim, json!({ "sleep_ms": 14 * DAY })).await;
         node.advance(14 * DAY).await;
@@ -135,6 +136,7 @@ async fn a_question_that_expires_after_another_wait_has_ended_fails_the_task_onl
         });
         node.park(node.claim().await.unwrap(), wait).await;
         node.advance(3 * DAY).await;
+
         let status = if has_lost_race {
             "withdrawn"
         } else {
@@ -143,6 +145,7 @@ async fn a_question_that_expires_after_another_wait_has_ended_fails_the_task_onl
         let wait = json!({ "records": record(2, status), "sleep_ms": DAY, "wake_at_first": true });
         node.park(node.claim().await.unwrap(), wait).await;
         node.advance(1_000).await;
+
         let error = node
             .result(task)
             .await
@@ -229,6 +232,7 @@ async fn each_try_of_a_race_and_its_retry_continue_the_newest_child() {
         node.renew(claim, json!({ "records": records })).await;
         node.advance(1_000).await;
     }
+
     node.fail(claim).await;
     node.retry(task, json!({})).await;
     let child = node.call(node.claim().await.unwrap(), "key", Some(2)).await;

@@ -42,17 +42,21 @@ async fn a_request_waits_neither_for_cancelled_tasks_nor_for_all_those_of_anothe
             json!({ "use": { "requests": 1 }, "every_ms": 5_000 }),
         )
         .await;
+
         if is_fair {
             node.set_rule("turns", json!({ "per": "org", "fair": true }))
                 .await;
         }
+
         let mut waiting = Vec::new();
         for _ in 0..8 {
             waiting.push(acquire(&node, "a").await.0);
         }
+
         for task in waiting.into_iter().filter(|_| !is_fair) {
             node.cancel(task).await;
         }
+
         let wait_ms = acquire(&node, "b").await.1;
         assert!((1..=11_000).contains(&wait_ms), "{wait_ms}");
     }
@@ -69,12 +73,14 @@ async fn organisations_take_turns_although_another_rule_has_a_limit_for_each_use
             json!({ "per": "user", "use": { "cost": 100 }, "every": "day", "then": "wait" }),
         )
         .await;
+
         node.submit(json!({})).await;
         let mut claim = node.claim().await.unwrap();
         for (org, user) in (0..10).map(|user| ("a", user)).chain([("b", 10); 3]) {
             node.submit(json!({ "tags": { "org": org }, "external_client": user.to_string() }))
                 .await;
         }
+
         let mut order = String::new();
         for _ in 0..8 {
             node.advance(10).await;
@@ -82,6 +88,7 @@ async fn organisations_take_turns_although_another_rule_has_a_limit_for_each_use
             claim = node.claim().await.unwrap();
             order += node.task(claim.task).await.tags.get("org").unwrap();
         }
+
         assert_eq!(order.matches('b').count(), 3, "{order}");
     })
     .await;
@@ -110,6 +117,7 @@ async fn a_rule_whose_period_is_changed_counts_what_was_used_in_the_new_period()
             .parse::<f64>()
             .unwrap()
     };
+
     used_in(1).await;
     for _ in 0..3 {
         node.advance(2 * DAY).await;
@@ -118,6 +126,7 @@ async fn a_rule_whose_period_is_changed_counts_what_was_used_in_the_new_period()
         report(&node, task, json!({ "id": "a", "amounts": { "cost": 2 } })).await;
         node.complete(claim, json!(null)).await.unwrap();
     }
+
     assert_eq!([used_in(30).await, used_in(1).await], [6.0, 2.0]);
 }
 
@@ -142,6 +151,7 @@ async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task()
         )
         .await
         .unwrap();
+
     calls
         .call(
             stranger.id.into(),
@@ -154,6 +164,7 @@ async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task()
         )
         .await
         .unwrap();
+
     node.core
         .usage
         .report(
@@ -164,6 +175,7 @@ async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task()
         )
         .await
         .unwrap();
+
     node.claim().await.unwrap();
     assert_eq!(
         report(&node, task, json!({ "id": "step", "acquire": true })).await,

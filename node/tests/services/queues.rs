@@ -80,6 +80,7 @@ async fn a_free_worker_has_a_task_by_the_time_that_its_client_is_answered() {
         TaskStatus::Pending,
         "the client sees it as it was created"
     );
+
     assert!(
         matches!(worker.events.try_recv(), Ok(WorkerEvent::Assigned(job)) if job.id == task.id)
     );
@@ -135,6 +136,7 @@ async fn a_cancellation_revokes_the_claim_and_ends_the_unopened_stream() {
         worker.next().await,
         WorkerEvent::Revoked(_, 1, Reason::Cancelled)
     ));
+
     assert_eq!(
         worker.complete(&node, task).await,
         Err(ErrorCode::TaskNotActive)
@@ -183,6 +185,7 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
         0,
         "it needed no claim"
     );
+
     crash_stream(&node, task).await;
     assert_eq!(emit(&node.core, &provider, task, "b").await, Ok(2));
     assert_eq!(worker.complete(&node, task).await, Ok(()));
@@ -208,6 +211,7 @@ async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
     let task = worker.assigned().await;
     let provider = principal(&node.provider);
     assert_eq!(emit(&node.core, &provider, task, "a").await, Ok(1));
+
     let events = node
         .core
         .streams
@@ -219,6 +223,7 @@ async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
         events.next().await,
         Some(StreamEvent::Joined { after: 0, .. })
     ));
+
     assert!(matches!(
         events.next().await,
         Some(StreamEvent::Chunk { seq: 1, .. })
@@ -229,6 +234,7 @@ async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
         events.next().await,
         Some(StreamEvent::Chunk { seq: 2, .. })
     ));
+
     assert_eq!(worker.complete(&node, task).await, Ok(()));
     assert!(matches!(
         events.next().await,
@@ -245,6 +251,7 @@ async fn a_stranger_who_follows_a_stream_gets_no_event() {
     let task = worker.assigned().await;
     let mut stranger = principal(&node.provider);
     stranger.agent = Some(muster_protocol::base::ids::AgentId::from_bytes([7; 16]));
+
     let events = node
         .core
         .streams

@@ -1,4 +1,5 @@
-//! What a task shares with its retries: events, children, answers, its place in the tree and its schedule.
+//! What a task shares with its retries: events, children, answers, its place in the tree and its
+//! schedule.
 
 use muster_actors::ports::store::EventFilter;
 use muster_actors::tasks::access::Requester;
@@ -77,10 +78,12 @@ async fn the_descendants_of_a_failed_task_still_accept_events_and_those_of_a_can
         } else {
             node.cancel(root.task).await
         }
+
         // Each level of the tree ends in a sweep of its own.
         for _ in 0..2 {
             node.advance(1_000).await;
         }
+
         assert!(node.result(grandchild).await.is_some());
         let expected = if fails {
             Ok(grandchild)
@@ -257,11 +260,13 @@ async fn a_childs_sleep_or_delay_extends_the_default_deadline_of_an_older_parent
         .unwrap()
         .task
         .id;
+
         node.park(claim, json!({ "tasks": [child] })).await;
         if !is_delayed {
             node.park(node.claim().await.unwrap(), json!({ "sleep_ms": 2 * DAY }))
                 .await;
         }
+
         node.advance(2 * DAY).await;
         assert_eq!(node.result(parent).await, None);
     }
@@ -319,6 +324,7 @@ async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree(
         )
         .await
         .unwrap();
+
     let request =
         parse(&json!({ "capability": "code", "audience": "anybody", "parent_task_id": parent }));
     let child = Box::pin(node.core.tasks.submitter.create(&stranger, request, None))
@@ -326,6 +332,7 @@ async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree(
         .unwrap()
         .task
         .id;
+
     node.cancel(parent).await;
     node.advance(1_000).await;
     assert_eq!(

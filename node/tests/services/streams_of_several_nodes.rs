@@ -1,4 +1,5 @@
-//! Task streams across several nodes without front ends, sharing one store and a bus that can be partitioned.
+//! Task streams across several nodes without front ends, sharing one store and a bus that can be
+//! partitioned.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -67,6 +68,7 @@ impl Cluster for Port {
         if !self.bus.sees(&self.me, to) || !self.bus.nodes.lock().contains_key(&self.me) {
             return false;
         }
+
         // As over a wire.
         let message = Message::decode(&message.encode().unwrap()).unwrap();
         let is_chunks = matches!(
@@ -83,6 +85,7 @@ impl Cluster for Port {
             ));
             return true;
         }
+
         let peer = self.bus.nodes.lock().get(to).cloned();
         peer.is_some_and(|peer| {
             peer.incoming
@@ -123,6 +126,7 @@ impl Bus {
                 .filter(|key| self.sees(me, key))
                 .map(member)
                 .collect();
+
             let isolated = up.len() == 1 && nodes.len() > 1;
             port.members.send_replace(Arc::new(Members {
                 nodes: up,
@@ -146,6 +150,7 @@ impl Bus {
         } else {
             self.cut.lock().remove(&(a.into(), b.into()));
         }
+
         self.tell_members();
         for (from, to) in pairs(&keys) {
             let was = before.contains(&(from.clone(), to.clone()));
@@ -189,6 +194,7 @@ impl Fleet {
             figures,
             _folder: folder,
         });
+
         for name in names {
             fleet.start(name).await;
         }
@@ -209,6 +215,7 @@ impl Fleet {
             receiver: Mutex::default(),
             incoming,
         });
+
         let others: Vec<NodeKey> = self.bus.nodes.lock().keys().cloned().collect();
         self.bus.nodes.lock().insert(me.clone(), port.clone());
         self.bus.tell_members();
@@ -224,6 +231,7 @@ impl Fleet {
             port.clone(),
             limits,
         );
+
         let actors = Actors::start(parts).await.unwrap();
         let receiver = port.receiver.lock().clone().unwrap();
         tokio::spawn(async move {
@@ -231,6 +239,7 @@ impl Fleet {
                 receiver.receive(event);
             }
         });
+
         for other in others.iter().filter(|other| self.bus.sees(&me, other)) {
             self.bus.event(other, Event::Up(me.clone()));
             self.bus.event(&me, Event::Up(other.clone()));
@@ -252,6 +261,7 @@ impl Fleet {
         self.bus.nodes.lock().remove(&key);
         self.bus.draining.lock().remove(name);
         self.bus.tell_members();
+
         let others: Vec<NodeKey> = self.bus.nodes.lock().keys().cloned().collect();
         for other in others {
             self.bus.event(&other, Event::Down(key.clone()));
@@ -297,6 +307,7 @@ async fn read_all(core: &Core, task: TaskId) -> Vec<(u64, String)> {
         if reading.chunks.is_empty() {
             return seen;
         }
+
         seen.extend(
             reading
                 .chunks
@@ -323,6 +334,7 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
             emit(&core, &principal, task.id, &format!("{n}")).await,
             Ok(n + 1)
         );
+
         // The same chunk by another node.
         let core = fleet
             .core(names[usize::try_from((n + 1) % 3).unwrap()])
@@ -332,6 +344,7 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
             Ok(n + 1)
         );
     }
+
     for name in names {
         let seen = read_all(&fleet.core(name).unwrap(), task.id).await;
         assert_eq!(
@@ -342,6 +355,7 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
             "{name}"
         );
     }
+
     // The end is one end, and follows the last chunk, wherever it is asked for.
     let not_owner = names
         .into_iter()
@@ -355,6 +369,7 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
         .finish(task.id, ending.clone(), Some(task.provider), provider)
         .await
         .unwrap();
+
     assert_eq!(done.status, TaskStatus::Completed);
     for name in names {
         let core = fleet.core(name).unwrap();
@@ -364,11 +379,13 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
             (ErrorCode::TaskNotActive, Some("completed")),
             "{name}"
         );
+
         let mut last = core.streams.read(task.id, Some(90), 1_000).await.unwrap();
         while last.ending.is_none() {
             tokio::time::sleep(Duration::from_millis(10)).await;
             last = core.streams.read(task.id, Some(90), 1_000).await.unwrap();
         }
+
         assert_eq!(
             (last.seq, last.ending.as_ref()),
             (90, Some(&ending)),
@@ -383,7 +400,8 @@ async fn a_reader_that_comes_while_a_stream_is_claimed_does_not_have_it_claimed_
     for n in 1..=20 {
         let (task, principal) = fleet.task(n).await;
         let core = fleet.core(&fleet.owner(task.id)).unwrap();
-        // With two claims, the claim that the node keeps may reach the store first, and be fenced off by the other.
+        // With two claims, the claim that the node keeps may reach the store first, and be fenced
+        // off by the other.
         core.streams.read(task.id, Some(0), 1_000).await.unwrap();
         emit(&core, &principal, task.id, "first").await.unwrap();
         // Epochs are counted over all streams: one for each so far.
@@ -405,6 +423,7 @@ async fn a_stream_moves_with_everything_it_has_and_readers_notice_nothing() {
         .collect();
     let reader = Reader::start(fleet.clone(), others[0], task.id);
     let emitter = fleet.core(others[1]).unwrap();
+
     for n in 0..60_u64 {
         if n == 20 {
             assert_eq!(emitter.streams.held(), 1, "it has moved to its producer");
@@ -415,6 +434,7 @@ async fn a_stream_moves_with_everything_it_has_and_readers_notice_nothing() {
                 .extend([owner.clone(), others[1].to_owned()]);
             fleet.bus.tell_members();
         }
+
         if n == 40 {
             assert_eq!(
                 emitter.streams.held(),
@@ -424,12 +444,14 @@ async fn a_stream_moves_with_everything_it_has_and_readers_notice_nothing() {
             fleet.bus.draining.lock().clear();
             fleet.bus.tell_members();
         }
+
         assert_eq!(
             emit(&emitter, &principal, task.id, &n.to_string()).await,
             Ok(n + 1),
             "none is refused"
         );
     }
+
     reader.has(60).await;
     reader.ends_exactly_with((0..60).map(|n| (n + 1, n.to_string())).collect());
     assert!(fleet.core(&owner).unwrap().metrics.streams_moved.get() > 0);
@@ -444,6 +466,7 @@ async fn a_stream_follows_its_producer_and_is_found_there() {
         .filter(|name| *name != fleet.owner(task.id))
         .collect();
     let early = Reader::start(fleet.clone(), others[1], task.id);
+
     for (name, seqs) in [(others[0], 1..=4_u64), (others[1], 5..=70)] {
         let producer = fleet.core(name).unwrap();
         for seq in seqs {
@@ -454,6 +477,7 @@ async fn a_stream_follows_its_producer_and_is_found_there() {
         }
         assert_eq!(producer.streams.held(), 1, "{name}");
     }
+
     let all: Vec<_> = (1..=70).map(|seq| (seq, seq.to_string())).collect();
     assert_eq!(
         read_all(&fleet.core(others[2]).unwrap(), task.id).await,
@@ -477,6 +501,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let core = fleet.core(&owner).unwrap();
     let there = fleet.core(other).unwrap();
     let mut tail = there.streams.tail(task.id).await.unwrap();
+
     // A reader on that node makes the node ask for chunks.
     assert_eq!(
         there
@@ -487,12 +512,14 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
             .seq,
         0
     );
+
     assert_eq!(emit(&core, &principal, task.id, "first").await, Ok(1));
     let timeout = Duration::from_secs(20);
     tokio::time::timeout(timeout, tail.wait_for(|tail| tail.seq == 1))
         .await
         .unwrap()
         .unwrap();
+
     fleet.bus.holds_chunks.store(true, Ordering::Relaxed);
     for seq in 2..=5 {
         assert_eq!(
@@ -500,6 +527,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
             Ok(seq)
         );
     }
+
     let ending = Ending::completed(Json::of("done"));
     core.streams
         .finish(task.id, ending.clone(), Some(task.provider), None)
@@ -508,6 +536,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let ended = tail.wait_for(|tail| tail.ended);
     let tail_at_end = *tokio::time::timeout(timeout, ended).await.unwrap().unwrap();
     assert_eq!(tail_at_end.seq, 5);
+
     let reading = there.streams.read(task.id, Some(1), 100_000).await.unwrap();
     assert_eq!(
         reading
@@ -517,6 +546,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
             .collect::<Vec<_>>(),
         [2, 3, 4, 5]
     );
+
     assert_eq!(reading.ending, Some(ending));
     // Chunks that arrive after the end change nothing.
     fleet.bus.holds_chunks.store(false, Ordering::Relaxed);
@@ -545,6 +575,7 @@ async fn readers_hear_the_end_of_a_task_that_was_created_by_a_clock_that_is_ahea
                     .unwrap(),
             );
         }
+
         let core = |n: u8| fleet.core(names[usize::from(n % 3)]).unwrap();
         emit(&core(n), &principal, task.id, "x").await.unwrap();
         let (ending, by) = match n / 3 {
@@ -557,10 +588,12 @@ async fn readers_hear_the_end_of_a_task_that_was_created_by_a_clock_that_is_ahea
             .finish(task.id, ending, by, by)
             .await
             .unwrap();
+
         assert!(
             ended.updated_at > task.updated_at && ended.ended_at > Some(task.created_at),
             "{ended:?}"
         );
+
         for (name, tail) in names.iter().zip(&mut tails) {
             let heard =
                 tokio::time::timeout(Duration::from_secs(20), tail.wait_for(|tail| tail.ended))
@@ -582,6 +615,7 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
         .into_iter()
         .filter(|name| *name != owner)
         .collect();
+
     // The other nodes use the stream once, and then not for longer than a second.
     for (seq, name) in (1..).zip(&others) {
         assert_eq!(
@@ -589,11 +623,13 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
             Ok(seq)
         );
     }
+
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     let epoch = fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch;
     for other in &others {
         fleet.bus.set_cut(&owner, other, true);
     }
+
     let core = fleet.core(&owner).unwrap();
     for seq in 3..40 {
         assert_eq!(
@@ -603,10 +639,12 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     assert_eq!(
         fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch,
         epoch
     );
+
     // A node that needs the stream again gets it again.
     assert_eq!(
         emit(
@@ -634,6 +672,7 @@ impl Reader {
             seen: seen.clone(),
             stop: stop.clone(),
         };
+
         let node = node.to_owned();
         tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
@@ -645,6 +684,7 @@ impl Reader {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                     continue;
                 };
+
                 drop(core);
                 while !stop.load(Ordering::Relaxed) {
                     tail.borrow_and_update();
@@ -656,6 +696,7 @@ impl Reader {
                     let Ok(reading) = core.streams.read(task, Some(after), 4_096).await else {
                         break;
                     };
+
                     drop(core);
                     assert!(!reading.truncated);
                     let got_any = !reading.chunks.is_empty();
@@ -665,6 +706,7 @@ impl Reader {
                             .iter()
                             .map(|(seq, body)| (*seq, text_of(body))),
                     );
+
                     if !got_any {
                         let changed =
                             tokio::time::timeout(Duration::from_millis(200), tail.changed()).await;
@@ -685,6 +727,7 @@ impl Reader {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+
         panic!(
             "{} of {count} chunks: {:?}",
             self.seen.lock().len(),
@@ -704,7 +747,8 @@ async fn killed(fleet: &Fleet, node: &str, core: &Arc<Core>) {
     }
 }
 
-/// One after the other until it has a seq, as a producer does that resends what was not acknowledged.
+/// One after the other until it has a seq, as a producer does that resends what was not
+/// acknowledged.
 async fn produce(
     fleet: Arc<Fleet>,
     nodes: Vec<String>,
@@ -728,6 +772,7 @@ async fn produce(
                 },
                 None => Err(ErrorCode::Draining.into()),
             };
+
             match result {
                 Ok(seq) => {
                     acknowledged.push((seq, text.clone()));
@@ -740,9 +785,11 @@ async fn produce(
                 }
             }
         }
+
         n += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+
     acknowledged
 }
 
@@ -760,6 +807,7 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
             (state >> 33) % below
         }
     };
+
     let names = ["a", "b", "c"];
     let fleet = Fleet::of(&names).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -775,9 +823,11 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
                 .or_default()
                 .push(Reader::start(fleet.clone(), name, task.id));
         }
+
         let producing = produce(fleet.clone(), nodes, task.id, principal, stop.clone());
         producers.push((task.id, tokio::spawn(producing)));
     }
+
     for _ in 0..12 {
         let node = names[usize::try_from(random(3)).unwrap()];
         let other = names[(names.iter().position(|name| *name == node).unwrap() + 1) % 3];
@@ -811,8 +861,10 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
                 fleet.bus.tell_members();
             }
         }
+
         tokio::time::sleep(Duration::from_millis(random(100))).await;
     }
+
     tokio::time::sleep(Duration::from_millis(300)).await;
     stop.store(true, Ordering::Relaxed);
     for (task, producer) in producers {
@@ -823,6 +875,7 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
             (1..=seqs.len() as u64).collect::<Vec<_>>(),
             "seed {seed}"
         );
+
         for reader in readers.remove(&task).unwrap() {
             reader.has(acknowledged.len()).await;
             reader.ends_exactly_with(acknowledged.clone());
@@ -884,7 +937,8 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     .await
     .unwrap_or_else(|_| panic!("{:?} are left", left(&b)));
 
-    // A node that comes later is told too, and one that is cut off counts for nothing until it is back.
+    // A node that comes later is told too, and one that is cut off counts for nothing until it is
+    // back.
     fleet.start("c").await;
     let c = fleet.core("c").unwrap();
     tokio::time::timeout(Duration::from_secs(10), async {

@@ -1,7 +1,7 @@
 //! One node's services on a real store, with a user who owns a client agent and a provider agent.
 //!
-//! Requests have the same JSON as in the REST API. No periodic job runs by itself: [`TestNode::advance`] moves the clock
-//! and runs what is due. `timing.rs` has examples.
+//! Requests have the same JSON as in the REST API. No periodic job runs by itself:
+//! [`TestNode::advance`] moves the clock and runs what is due. `timing.rs` has examples.
 
 use std::sync::Arc;
 
@@ -64,7 +64,8 @@ impl TestNode {
         .await
     }
 
-    /// Runs a test on the embedded store and then on PostgreSQL. That takes a second, so use it where the SQL decides.
+    /// Runs a test on the embedded store and then on PostgreSQL. That takes a second, so use it
+    /// where the SQL decides.
     pub async fn on_both_stores(test: impl AsyncFn(&Self)) {
         Box::pin(test(&Box::pin(Self::start()).await)).await;
         let server = Server::start_without_fsync();
@@ -230,7 +231,8 @@ impl TestNode {
         self.store.task(id).await.unwrap()
     }
 
-    /// Creates a child as a library does: with a key, and in a retry with the number of the call's record.
+    /// Creates a child as a library does: with a key, and in a retry with the number of the call's
+    /// record.
     pub async fn call(&self, parent: Claim, key: &str, record: Option<u32>) -> TaskId {
         let request = parse(
             &json!({ "children": [{ "task": { "capability": "code", "key": key }, "record": record }] }),
@@ -242,6 +244,7 @@ impl TestNode {
         ))
         .await
         .unwrap();
+
         let created = created.pop().unwrap();
         created
             .child
@@ -249,7 +252,8 @@ impl TestNode {
             .id
     }
 
-    /// Stores records of operations that ran one after another, and claims the task again. Each needs a `name`.
+    /// Stores records of operations that ran one after another, and claims the task again. Each
+    /// needs a `name`.
     pub async fn record(&self, claim: Claim, operations: Value) -> Claim {
         let complete = |(number, operation): (u32, &Value)| {
             let mut record = json!({
@@ -262,6 +266,7 @@ impl TestNode {
                 .extend(operation.as_object().unwrap().clone());
             record
         };
+
         let records: Vec<Value> = (1..)
             .zip(operations.as_array().unwrap())
             .map(complete)
@@ -335,6 +340,7 @@ impl TestNode {
             owner,
             by: None,
         };
+
         Box::pin(
             self.core
                 .schedules

@@ -41,6 +41,7 @@ async fn an_expired_lease_leads_to_a_new_attempt_and_the_old_one_cannot_finish()
     let task = node.submit(json!({ "lease_ms": HOUR })).await;
     let expired = node.claim().await.unwrap();
     node.advance(HOUR).await;
+
     // The delay before the next try starts when the node notices the expiry.
     node.advance(MINUTE).await;
     assert_eq!(node.claim().await, Some(Claim { task, attempt: 2 }));
@@ -58,6 +59,7 @@ async fn a_daily_schedule_starts_one_task_each_morning_in_its_time_zone() {
         json!({ "cron": "0 8 * * *", "time_zone": "Europe/Berlin" }),
     )
     .await;
+
     for until_morning in [7 * HOUR, DAY, DAY] {
         node.advance(until_morning - 1).await;
         assert_eq!(node.claim().await, None);

@@ -1,4 +1,5 @@
-//! What a worker learns while its task waits: when a wait ended, which children cannot start, and that a message has come.
+//! What a worker learns while its task waits: when a wait ended, which children cannot start, and
+//! that a message has come.
 
 use muster_actors::tasks::access::Requester;
 use muster_protocol::base::ids::TaskId;

@@ -1,7 +1,8 @@
 //! Sends to many sockets with one system call, through io_uring.
 //!
-//! Only sends go this way, and none of them waits: readiness still comes from epoll. A ring is therefore empty between
-//! calls, and no buffer or descriptor is lent to the kernel for longer than one call.
+//! Only sends go this way, and none of them waits: readiness still comes from epoll. A ring is
+//! therefore empty between calls, and no buffer or descriptor is lent to the kernel for longer than
+//! one call.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -12,7 +13,8 @@ mod ring;
 /// Checks that this process may use io_uring.
 ///
 /// # Errors
-/// The kernel is older than Linux 6.1, or a sysctl or seccomp filter forbids it, as Docker's default one does.
+/// The kernel is older than Linux 6.1, or a sysctl or seccomp filter forbids it, as Docker's
+/// default one does.
 pub fn probe() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return ring::open().map(drop);
@@ -20,8 +22,9 @@ pub fn probe() -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Sends each buffer to its socket without waiting, and returns what `send` would have for the first ones. The others
-/// were not tried: this thread has no ring, or the kernel is short of memory.
+/// Sends each buffer to its socket without waiting, and returns what `send` would have for the
+/// first ones. The others were not tried: this thread has no ring, or the kernel is short of
+/// memory.
 #[must_use]
 pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
     #[cfg(target_os = "linux")]
@@ -53,6 +56,7 @@ mod tests {
         let closed = 200;
         pairs[closed].0.shutdown(Shutdown::Write).unwrap();
         pairs[full].0.set_nonblocking(true).unwrap();
+
         // The buffers grow for a while after they first fill.
         while (0..)
             .take_while(|_| pairs[full].0.write(&[0; 65_536]).is_ok())
@@ -61,6 +65,7 @@ mod tests {
         {
             std::thread::sleep(std::time::Duration::from_millis(300));
         }
+
         let texts: Vec<String> = (0..pairs.len())
             .map(|number| format!("to {number}"))
             .collect();
@@ -71,6 +76,7 @@ mod tests {
             .collect();
         let results = send_all(&sends);
         assert_eq!(results.len(), pairs.len());
+
         for (number, result) in results.into_iter().enumerate() {
             if number == full || number == closed {
                 let kind = if number == full {
@@ -81,6 +87,7 @@ mod tests {
                 assert_eq!(result.unwrap_err().kind(), kind);
                 continue;
             }
+
             let mut read = vec![0; result.unwrap()];
             pairs[number].1.read_exact(&mut read).unwrap();
             assert_eq!(read, texts[number].as_bytes());

@@ -14,7 +14,8 @@ thread_local! {
 }
 
 pub fn open() -> io::Result<IoUring> {
-    // Kernels before 6.1 refuse these flags. With them, completions take no lock and interrupt nobody.
+    // Kernels before 6.1 refuse these flags. With them, completions take no lock and interrupt
+    // nobody.
     IoUring::builder()
         .setup_single_issuer()
         .setup_defer_taskrun()
@@ -36,8 +37,8 @@ pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
     results
 }
 
-/// Submits sends to an empty ring and appends their results. Returns how many the kernel took, all of which have
-/// completed by then.
+/// Submits sends to an empty ring and appends their results. Returns how many the kernel took, all
+/// of which have completed by then.
 fn submit(
     ring: &mut IoUring,
     sends: &[(BorrowedFd<'_>, &[u8])],
@@ -54,15 +55,18 @@ fn submit(
             .flags(libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL)
             .build()
             .user_data(queued as u64);
+
         #[allow(unsafe_code)]
-        // SAFETY: the socket and its bytes are borrowed until this function returns. It does so only after every entry
-        // that the kernel took has completed, and the caller closes a ring that still holds any other.
+        // SAFETY: the socket and its bytes are borrowed until this function returns. It does so
+        // only after every entry that the kernel took has completed, and the caller closes a ring
+        // that still holds any other.
         let pushed = unsafe { ring.submission().push(&entry) };
         if pushed.is_err() {
             break;
         }
         queued += 1;
     }
+
     let mut completed = 0;
     while completed < queued {
         let entered = ring.submit_and_wait(queued - completed);
@@ -72,11 +76,13 @@ fn submit(
                 sent.map_err(|_| io::Error::from_raw_os_error(-completion.result()));
             completed += 1;
         }
+
         let has_failed = entered.is_err_and(|error| error.kind() != io::ErrorKind::Interrupted);
         if has_failed && completed == queued - ring.submission().len() {
             break;
         }
     }
+
     // The kernel takes entries in order.
     results.truncate(first + completed);
     completed

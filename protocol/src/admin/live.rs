@@ -1,7 +1,7 @@
 //! Rows of the lists that each node keeps a part of, and how the parts are paged and merged.
 //!
-//! Every row has a 16-byte key that means the same on all nodes. Each node sends its highest keys below the cursor, so
-//! the highest of their union are the page.
+//! Every row has a 16-byte key that means the same on all nodes. Each node sends its highest keys
+//! below the cursor, so the highest of their union are the page.
 
 use std::cmp::Reverse;
 
@@ -56,6 +56,7 @@ impl Part {
             if key != kept_key {
                 return false;
             }
+
             match (row, kept) {
                 (LiveRow::Channel(row), LiveRow::Channel(kept)) => {
                     kept.subscribers += row.subscribers
@@ -68,6 +69,7 @@ impl Part {
                 }
                 _ => {}
             }
+
             total = total.saturating_sub(1);
             true
         });
@@ -190,6 +192,7 @@ mod tests {
         };
         let mut below = None;
         let mut seen = Vec::new();
+
         for _ in 0..4 {
             let part = |keys: &[u8]| {
                 let rows = keys
@@ -201,6 +204,7 @@ mod tests {
                     rows: highest(rows, below, 2),
                 }
             };
+
             let merged = Part::merge(vec![part(&[1, 5, 3, 4]), part(&[3, 2]), part(&[5, 3])]);
             for (key, row) in merged.rows.into_iter().take(2) {
                 let LiveRow::Channel(row) = row else {
@@ -210,6 +214,7 @@ mod tests {
                 below = Some(key);
             }
         }
+
         assert_eq!(seen, [(5, 2), (4, 1), (3, 3), (2, 1), (1, 1)]);
     }
 }

@@ -1,4 +1,5 @@
-//! The lists of the console and the admin endpoints: which there are, how they are filtered, and their rows.
+//! The lists of the console and the admin endpoints: which there are, how they are filtered, and
+//! their rows.
 
 pub mod live;
 pub mod payment;
@@ -368,6 +369,7 @@ impl Filter {
             )),
             Some(text) => Ok(Some(text.to_owned())),
         };
+
         let status = given("status", typed.status, !listing.statuses.is_empty())?;
         let status = status.map(|status| status.to_lowercase().replace([' ', '-'], "_"));
         if status
@@ -379,6 +381,7 @@ impl Filter {
                 format!("must be one of {}", listing.statuses.join(", ")),
             ));
         }
+
         let agent = given("agent_id", typed.agent_id, listing.by_agent)?.map(|id| id.parse());
         Ok(Self {
             user,
@@ -505,6 +508,7 @@ mod tests {
             ),
             "status"
         );
+
         assert_eq!(
             field(
                 &KEYS,
@@ -515,6 +519,7 @@ mod tests {
             ),
             "capability"
         );
+
         assert_eq!(
             field(
                 &KEYS,
@@ -525,6 +530,7 @@ mod tests {
             ),
             "agent_id"
         );
+
         assert_eq!(
             field(
                 &KEYS,

@@ -43,6 +43,7 @@ impl TaskPayment {
         } else {
             Amount::ZERO
         });
+
         let (held, refunded) = match escrow {
             Escrow::None => (Amount::ZERO, Amount::ZERO),
             Escrow::Held => (amount.saturating_sub(paid), Amount::ZERO),

@@ -42,6 +42,7 @@ impl ScheduleRow {
             Some(_) => "active",
             None => "ended",
         };
+
         Self {
             view: ScheduleView {
                 task: Json::of(&target),
@@ -82,6 +83,7 @@ fn time_of_day(expression: &str) -> Option<String> {
         [minute, hour, "*", "*", "1-5" | "mon-fri"] => (minute, hour, "Monday to Friday"),
         _ => return None,
     };
+
     Some(format!(
         "{days} at {:02}:{:02}",
         hour.parse::<u8>().ok()?,
@@ -103,6 +105,7 @@ fn exact_duration(mut ms: i64) -> String {
             ms %= unit_ms;
         }
     }
+
     parts.join(" ")
 }
 
@@ -116,6 +119,7 @@ mod tests {
             expression: expression.into(),
             time_zone: "UTC".into(),
         };
+
         for (timing, words) in [
             (cron("5 8 * * *"), "daily at 08:05 (UTC)"),
             (cron("30 17 * * MON-FRI"), "Monday to Friday at 17:30 (UTC)"),

@@ -1,4 +1,5 @@
-//! Rows of the lists that are read from the store. They hold no secrets, and no whole inputs or payloads, which can be large.
+//! Rows of the lists that are read from the store. They hold no secrets, and no whole inputs or
+//! payloads, which can be large.
 
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -1,7 +1,7 @@
 //! Users and credentials, and how a presented secret is checked.
 //!
-//! Only the hash of a credential's secret is stored. `Secret` has no `Display`, so it cannot reach a log, a metric or
-//! an error by accident.
+//! Only the hash of a credential's secret is stored. `Secret` has no `Display`, so it cannot reach
+//! a log, a metric or an error by accident.
 
 use std::fmt;
 
@@ -298,6 +298,7 @@ pub(crate) fn base62(mut number: [u8; 32]) -> String {
         }
         *digit = DIGITS[remainder as usize];
     }
+
     digits.iter().map(|digit| char::from(*digit)).collect()
 }
 
@@ -364,6 +365,7 @@ pub fn check_name(name: &str, limits: &Limits) -> Result<(), Refusal> {
     if fits {
         return Ok(());
     }
+
     Err(limit!(limits, name_chars_max).missed_by(
         ErrorCode::InvalidPayload,
         "name",
@@ -385,6 +387,7 @@ mod tests {
             key.hash(),
             Secret::generate(CredentialKind::AgentKey, [0xFE; 32]).hash()
         );
+
         assert_eq!(key.hash(), SecretHash::of(key.reveal()));
         let mut one = [0; 32];
         one[31] = 62;
@@ -418,13 +421,16 @@ mod tests {
         ] {
             assert_eq!(Secret::presented(text), key, "{text:?}");
         }
+
         assert_eq!(Secret::presented(&format!("ap_x{}", " ".repeat(300))), key);
         for nothing in ["", " ", "\r\n", "\"\"", "''", "\u{feff}"] {
             assert_eq!(Secret::presented(nothing), None, "{nothing:?}");
         }
+
         for other in ["ap x", "\"ap_x", "ap_x'", "\"", "ap_x\\n"] {
             assert_ne!(Secret::presented(other), key, "{other:?}");
         }
+
         assert!(
             Secret::presented("op_choose_me_longer")
                 .unwrap()
@@ -452,6 +458,7 @@ mod tests {
             expires_at: Some(at(100)),
             revoked_at: None,
         };
+
         assert!(credential.is_live(at(99)));
         assert!(!credential.is_live(at(100)));
         credential.revoked_at = Some(at(5));

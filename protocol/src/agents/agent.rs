@@ -1,7 +1,7 @@
 //! Agents: the profile they declare and the record the server keeps.
 //!
-//! An agent cannot deal with itself (`check_other`). A task, handoff, negotiation or payment channel with itself would
-//! count as work done and money earned, and so buy reputation.
+//! An agent cannot deal with itself (`check_other`). A task, handoff, negotiation or payment
+//! channel with itself would count as work done and money earned, and so buy reputation.
 
 use crate::limit;
 use serde::{Deserialize, Serialize};
@@ -209,6 +209,7 @@ impl Registration {
         check_name(&self.name, limits)?;
         check_did(&self.did, limits)?;
         check_capabilities(&self.capabilities, limits)?;
+
         let metadata = self.metadata.unwrap_or_else(Json::empty_object);
         let metadata = merge_metadata(&Json::empty_object(), &metadata, limits)?;
         let public_key = self
@@ -216,6 +217,7 @@ impl Registration {
             .as_deref()
             .map(PublicKey::parse)
             .transpose()?;
+
         let protocol_versions = match self.protocol_versions {
             None => Version::DEFAULT.to_vec(),
             Some(versions) => read_declared(&versions)?,
@@ -258,10 +260,12 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
             "must have the form did:<method>:<id>",
         )
     };
+
     let mut parts = did.splitn(3, ':');
     let (Some("did"), Some(method), Some(id)) = (parts.next(), parts.next(), parts.next()) else {
         return Err(refuse());
     };
+
     let method_fits = !method.is_empty()
         && method
             .bytes()
@@ -271,6 +275,7 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
         && id
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b':' | b'%'));
+
     if did.len() > limits.did_bytes_max {
         return Err(limit!(limits, did_bytes_max).passed_by(
             ErrorCode::InvalidPayload,
@@ -278,6 +283,7 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
             "bytes",
         ));
     }
+
     if method_fits && id_fits {
         Ok(())
     } else {
@@ -297,6 +303,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
             message,
         ))
     };
+
     if capabilities.len() > limits.capabilities_max {
         return Err(limit!(limits, capabilities_max).passed_by(
             ErrorCode::InvalidPayload,
@@ -304,6 +311,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
             "items",
         ));
     }
+
     let fits = |capability: &String| {
         !capability.trim().is_empty()
             && capability.chars().count() <= limits.capability_chars_max
@@ -316,6 +324,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
             "printable characters in each name",
         ));
     }
+
     let distinct: std::collections::BTreeSet<_> = capabilities.iter().collect();
     if distinct.len() != capabilities.len() {
         return refuse("must not contain duplicates".to_owned());
@@ -341,6 +350,7 @@ pub fn require_capabilities<'a>(
             missing.push(required);
         }
     }
+
     if missing.is_empty() {
         return Ok(());
     }
@@ -358,12 +368,14 @@ fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
             "bytes of JSON",
         ));
     }
+
     if has_poisoned_key(metadata) {
         return Err(refuse(
             "has a key that is not allowed. Remove any key named `__proto__`, `constructor` or `prototype`"
                 .into(),
         ));
     }
+
     metadata
         .parse()
         .map_err(|_| refuse("must be an object".into()))
@@ -399,6 +411,7 @@ pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, R
             message,
         ));
     }
+
     let mut merged = old.parse::<Fields>().unwrap_or_default();
     for (key, value) in new {
         if value == Json::null() {
@@ -407,6 +420,7 @@ pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, R
             merged.insert(key, value);
         }
     }
+
     let merged = Json::of(&merged);
     read_metadata(&merged, limits)?;
     Ok(merged)
@@ -467,6 +481,7 @@ mod tests {
             (agent.base_price.micros(), agent.status),
             (1_500_000, AgentStatus::Active)
         );
+
         assert!((agent.reputation() - 2.5).abs() < f64::EPSILON);
         assert_eq!(agent.public_key, None);
         for (from, to, field) in [
@@ -504,9 +519,11 @@ mod tests {
                 "{to}"
             );
         }
+
         for (from, to) in [("fixed", "free"), (r#""1.5""#, "-1"), (r#"["code"]"#, "7")] {
             assert!(registration(&GOOD.replace(from, to)).is_err(), "{to}");
         }
+
         let many = format!(
             "[{}]",
             (0..101)
@@ -531,6 +548,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(merged.as_str(), r#"{"a":1,"c":[3]}"#);
+
         for key in PROTECTED_KEYS {
             let forged = json(&format!("{{\"{key}\":5}}"));
             assert!(
@@ -538,6 +556,7 @@ mod tests {
                 "{key}"
             );
         }
+
         let large = json(&format!("{{\"a\":\"{}\"}}", "x".repeat(3_000)));
         let other = json(&format!("{{\"b\":\"{}\"}}", "x".repeat(3_000)));
         assert!(

@@ -1,8 +1,8 @@
 //! Who can find an agent and who may give it work: everybody, agents of the same owner, or a list.
 //!
-//! REST lookups, discovery queries, presence and everything one agent starts with another apply this one rule, so a
-//! hidden agent looks nonexistent everywhere. In presence the audience travels with each entry (`Facts::reserved`),
-//! which lets every node filter for its own watchers.
+//! REST lookups, discovery queries, presence and everything one agent starts with another apply
+//! this one rule, so a hidden agent looks nonexistent everywhere. In presence the audience travels
+//! with each entry (`Facts::reserved`), which lets every node filter for its own watchers.
 
 use crate::limit;
 use serde::{Deserialize, Serialize, Serializer};
@@ -65,7 +65,8 @@ pub struct Viewer {
 }
 
 impl Audience {
-    /// Whether `viewer` is in this audience of `agent`. Two agents without an owner do not count as sharing one.
+    /// Whether `viewer` is in this audience of `agent`. Two agents without an owner do not count as
+    /// sharing one.
     #[must_use]
     pub fn admits(&self, agent: AgentId, owner: Option<UserId>, viewer: &Viewer) -> bool {
         let is_own = viewer.agent == Some(agent) || owner.is_some() && viewer.owner == owner;
@@ -93,6 +94,7 @@ impl Audience {
                 )),
             };
         }
+
         match said.parse::<Vec<AgentId>>() {
             Ok(agents) if agents.len() > limits.audience_agents_max => Err(limit!(
                 limits,
@@ -131,7 +133,8 @@ impl Audience {
     }
 }
 
-/// Whether the viewer can see an agent. An unpublished one is visible only to itself, its owner and their agents.
+/// Whether the viewer can see an agent. An unpublished one is visible only to itself, its owner and
+/// their agents.
 #[must_use]
 pub fn is_there(
     agent: AgentId,
@@ -175,8 +178,9 @@ mod tests {
     fn an_agent_is_there_for_its_own_and_for_those_who_are_named() {
         let listed = Audience::Listed(vec![agent(7)]);
         let by = |agent, owner| Viewer { agent, owner };
-        // Each viewer of agent 1 of user 1, and whether it sees that agent under the audiences everybody, owner and
-        // agent 7.
+
+        // Each viewer of agent 1 of user 1, and whether it sees that agent under the audiences
+        // everybody, owner and agent 7.
         for (viewer, expected) in [
             (by(Some(agent(1)), Some(user(1))), [true, true, true]),
             (by(Some(agent(2)), Some(user(1))), [true, true, true]),
@@ -191,6 +195,7 @@ mod tests {
                 .map(|audience| audience.admits(agent(1), Some(user(1)), &viewer));
             assert_eq!(seen, expected, "{viewer:?}");
         }
+
         let orphans = by(Some(agent(2)), None);
         assert!(
             !Audience::Owner.admits(agent(1), None, &orphans),
@@ -210,6 +215,7 @@ mod tests {
             agent: Some(agent(3)),
             owner: None,
         };
+
         let everybody = Audience::Everybody;
         assert!(is_there(
             draft.0,
@@ -218,6 +224,7 @@ mod tests {
             AgentStatus::Draft,
             &own
         ));
+
         assert!(!is_there(
             draft.0,
             draft.1,
@@ -225,6 +232,7 @@ mod tests {
             AgentStatus::Draft,
             &stranger
         ));
+
         assert!(is_there(
             draft.0,
             draft.1,
@@ -244,6 +252,7 @@ mod tests {
             |said: serde_json::Value| Audience::read(&Json::of(&said), "visible_to", &limits);
         assert_eq!(read("everybody".into()), Ok(Audience::Everybody));
         assert_eq!(read(" Owner ".into()), Ok(Audience::Owner));
+
         let ids = [
             agent(2).to_string(),
             agent(1).to_string(),
@@ -254,6 +263,7 @@ mod tests {
             read(serde_json::json!(ids[..2])),
             Ok(Audience::Listed(vec![agent(1), agent(2)]))
         );
+
         for misfit in [
             serde_json::json!("friends"),
             serde_json::json!(7),
@@ -264,6 +274,7 @@ mod tests {
                 Some("visible_to")
             );
         }
+
         for audience in [
             Audience::Everybody,
             Audience::Owner,
@@ -271,6 +282,7 @@ mod tests {
         ] {
             assert_eq!(Audience::parse(&audience.text()), Some(audience));
         }
+
         assert_eq!(Json::of(&Audience::Everybody).as_str(), "\"everybody\"");
         assert_eq!(Json::of(&Audience::Listed(vec![])).as_str(), "[]");
         assert_eq!(Audience::parse("?"), None);

@@ -1,5 +1,6 @@
-//! Capabilities are compared case-insensitively: a search for `code` finds `Code`. They are shown as written; the store
-//! keeps the normalized form beside each name for lookups, in the column `folded`.
+//! Capabilities are compared case-insensitively: a search for `code` finds `Code`. They are shown
+//! as written; the store keeps the normalized form beside each name for lookups, in the column
+//! `folded`.
 
 /// The form used for comparison: trimmed and in lower case.
 #[must_use]
@@ -27,7 +28,8 @@ pub fn has(capabilities: &[String], wanted: &str) -> bool {
         .any(|capability| is_same(capability, wanted))
 }
 
-/// Like [`has`] for a comma-separated list from a URL. A capability's name may itself contain a comma.
+/// Like [`has`] for a comma-separated list from a URL. A capability's name may itself contain a
+/// comma.
 #[must_use]
 pub fn has_all(capabilities: &[String], wanted: &str) -> bool {
     let parts = || {
@@ -50,6 +52,7 @@ mod tests {
             "Übersetzen".to_owned(),
             "text-to-speech".to_owned(),
         ];
+
         for wanted in [
             "code",
             "CODE",
@@ -60,9 +63,11 @@ mod tests {
         ] {
             assert!(has(&capabilities, wanted), "{wanted}");
         }
+
         for wanted in ["", "cod", "co de", "text to speech"] {
             assert!(!has(&capabilities, wanted), "{wanted}");
         }
+
         assert!(has_all(&capabilities, "code, übersetzen") && has_all(&capabilities, "code"));
         assert!(!has_all(&capabilities, "code,cod") && !has_all(&capabilities, ""));
     }

@@ -106,6 +106,7 @@ impl Query {
             filters: Option<&'a RawValue>,
         }
         let query = read_object(payload)?;
+
         // Reject an array, which the derived deserializer accepts positionally.
         match serde_json::from_str(payload) {
             Ok(Shape {
@@ -274,16 +275,19 @@ impl View {
         struct Payload {
             presence: Option<Json>,
         }
+
         // Phoenix accepts any join payload, so a non-object gets the default.
         if !payload.trim_start().starts_with('{') {
             return Ok(Self::Full);
         }
+
         let Payload {
             presence: Some(presence),
         } = read_object(payload)?
         else {
             return Ok(Self::Full);
         };
+
         match presence.as_str() {
             "\"full\"" => Ok(Self::Full),
             "\"none\"" => Ok(Self::Nobody),
@@ -355,6 +359,7 @@ mod tests {
             agent(3, "1", 8),
             agent(4, "0.5", 0),
         ];
+
         let online = [true, true, false, true];
         let ask = |query: &str| -> Vec<String> {
             let query = Query::parse(query).unwrap();
@@ -377,6 +382,7 @@ mod tests {
             found.sort_by(|a, b| a.order(b, SortBy::Reputation));
             found.into_iter().map(|found| found.name).collect()
         };
+
         assert_eq!(ask("{}"), ["A4", "A2", "A1", "A3"]);
         assert_eq!(ask(r#"{"capability":"c2"}"#), ["A2"]);
         assert_eq!(ask(r#"{"capability":"C2"}"#), ["A2"]);
@@ -387,6 +393,7 @@ mod tests {
             ask(r#"{"filters":{"min_reputation":4,"status":"any"}}"#),
             ["A3"]
         );
+
         assert_eq!(
             ask(r#"{"filters":{"status":"online"}}"#),
             ["A4", "A2", "A1"]
@@ -395,6 +402,7 @@ mod tests {
             ask(r#"{"filters":{"status":"busy"}}"#),
             Vec::<String>::new()
         );
+
         for bad in [
             r#"{"filters":{"status":"gone"}}"#,
             r#"{"filters":{"maxprice":1}}"#,
@@ -417,6 +425,7 @@ mod tests {
         let coder = facts("code", 4.0, "1");
         let dear = facts("code", 4.5, "9");
         let poet = facts("rhyme", 2.5, "0");
+
         for (payload, shown) in [
             ("{}", [true, true, true]),
             ("[]", [true, true, true]),
@@ -442,6 +451,7 @@ mod tests {
                 "{payload}"
             );
         }
+
         for payload in [
             r#"{"presence":"some"}"#,
             r#"{"presence":7}"#,

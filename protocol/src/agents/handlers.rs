@@ -1,6 +1,8 @@
-//! What an agent's workers have declared: the terms of its capabilities, and what else wakes a worker.
+//! What an agent's workers have declared: the terms of its capabilities, and what else wakes a
+//! worker.
 //!
-//! A name that starts with `on:` is a *trigger handler*. Only the server creates its tasks, for a message, an offer or a vote.
+//! A name that starts with `on:` is a *trigger handler*. Only the server creates its tasks, for a
+//! message, an offer or a vote.
 
 use std::collections::BTreeMap;
 
@@ -65,6 +67,7 @@ impl Handlers {
                 handlers.remove(&name);
                 continue;
             };
+
             let is_blank = name.is_empty() || name == PREFIX;
             if is_blank
                 || name.chars().count() > limits.capability_chars_max
@@ -77,18 +80,21 @@ impl Handlers {
                     "printable characters in each name",
                 ));
             }
+
             if name == "on:task_handoff" {
                 return invalid(
                     "cannot include `on:task_handoff`. To accept handoffs, set the `handoffs` option on a \
                      task handler",
                 );
             }
+
             if name.starts_with(PREFIX) && !is_default(terms) {
                 return invalid(
                     "a handler whose name starts with `on:` cannot set `price` or `handoffs`. Only task \
                      handlers support these options",
                 );
             }
+
             handlers.insert(
                 name,
                 HandlerTerms {
@@ -97,6 +103,7 @@ impl Handlers {
                 },
             );
         }
+
         let limit = limit!(limits, capabilities_max);
         if handlers.len() > limit.value {
             return Err(limit.passed_by(ErrorCode::InvalidPayload, FIELD, "items"));
@@ -185,6 +192,7 @@ mod tests {
             ["Note", "note", "vote"].map(|kind| handlers.for_message(kind)),
             [Some("on:Note"), None, None]
         );
+
         for wrong in [
             r#"{"on:": {}}"#,
             r#"{"on:task_handoff": {}}"#,
@@ -202,6 +210,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(one.for_offer(None), Some(("on:offer:write", true)));
+
         let two = declare(&one, r#"{"film": {"price": "90"}}"#).unwrap();
         assert_eq!(two.for_offer(Some("WRITE")), Some(("on:offer:write", true)));
         assert_eq!(two.for_offer(None), Some(("on:offer:write", false)));

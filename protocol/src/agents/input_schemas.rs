@@ -1,4 +1,5 @@
-//! The JSON Schemas of what an agent's capabilities take. Doors and the console show them; only workers check an input.
+//! The JSON Schemas of what an agent's capabilities take. Doors and the console show them; only
+//! workers check an input.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ pub struct InputSchema {
     pub schema: Json,
 }
 
-/// Checks the changes for an agent with these capabilities, and returns them by normalized capability.
+/// Checks the changes for an agent with these capabilities, and returns them by normalized
+/// capability.
 pub fn read_changes(
     changes: &SchemaChanges,
     capabilities: &[String],
@@ -33,6 +35,7 @@ pub fn read_changes(
     {
         return Err(invalid("must contain only capabilities that the agent has"));
     }
+
     for schema in changes.values().flatten() {
         check_document(schema, FIELD, limit!(limits, input_schema_bytes_max))?;
         if !schema.as_bytes().starts_with(b"{") {
@@ -41,6 +44,7 @@ pub fn read_changes(
             ));
         }
     }
+
     Ok(changes
         .iter()
         .map(|(capability, schema)| (normalized(capability), schema.clone()))

@@ -1,4 +1,5 @@
-//! Agents and their owners: credentials, profiles, visibility, discovery, presence and protocol versions.
+//! Agents and their owners: credentials, profiles, visibility, discovery, presence and protocol
+//! versions.
 
 pub mod account;
 pub mod agent;

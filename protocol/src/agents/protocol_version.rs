@@ -1,8 +1,9 @@
 //! Versions of the agent protocol: which one two agents use, and how an old one is retired.
 //!
-//! Features are tested by comparing versions (`>= Version::SIGNED`). A [`Table`] lists the known and the deprecated
-//! ones. The newest two major versions are never blocked, so with 1.x and 2.x only an older version that the operator
-//! lists in `protocol.deprecated` can be. It is served as core messaging until its sunset.
+//! Features are tested by comparing versions (`>= Version::SIGNED`). A [`Table`] lists the known
+//! and the deprecated ones. The newest two major versions are never blocked, so with 1.x and 2.x
+//! only an older version that the operator lists in `protocol.deprecated` can be. It is served as
+//! core messaging until its sunset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -204,6 +205,7 @@ impl Table {
                 message,
             ));
         }
+
         match versions
             .iter()
             .find(|version| self.is_blocked(**version, now))
@@ -232,6 +234,7 @@ pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
     if texts.is_empty() || texts.len() > DECLARED_MAX {
         return Err(refuse(format!("must have 1 to {DECLARED_MAX} versions")));
     }
+
     let read: Result<BTreeSet<Version>, InvalidVersion> =
         texts.iter().map(|text| text.parse()).collect();
     let versions = read.map_err(|error| refuse(error.to_string()))?;
@@ -241,6 +244,7 @@ pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
             Version::SIGNED
         )));
     }
+
     Ok(versions.into_iter().collect())
 }
 
@@ -268,6 +272,7 @@ pub fn negotiate(
             .copied()
             .filter(|version| recipient.contains(version))
     };
+
     let version = match requested {
         // Report a blocked version before an incompatibility: it is the more useful error.
         Some(requested) if table.is_blocked(requested, now) => {
@@ -287,6 +292,7 @@ pub fn negotiate(
             }
         },
     };
+
     Ok(Used {
         version,
         deprecation: table.deprecation(version, now),
@@ -319,6 +325,7 @@ mod tests {
         for text in ["1.0.0", "1.1.0", "2.0.0", "0.10.3"] {
             assert_eq!(text.parse::<Version>().unwrap().to_string(), text);
         }
+
         for bad in [
             "",
             "1",
@@ -334,6 +341,7 @@ mod tests {
         ] {
             assert_eq!(bad.parse::<Version>(), Err(InvalidVersion), "{bad}");
         }
+
         assert!(Version::new(1, 10, 0) > Version::new(1, 9, 9));
         assert_eq!(
             Version::SPOKEN.map(|version| version.to_string()),
@@ -364,6 +372,7 @@ mod tests {
             (&[c, g], &[c, g, s], Some(s), None),
             (&[c, g], &[c, g], Some(OLD), None),
         ];
+
         for (sender, recipient, requested, used) in cases {
             let got = negotiate(sender, recipient, requested, day(0), &Table::default());
             match used {
@@ -396,12 +405,14 @@ mod tests {
             None,
             "announced, but not yet"
         );
+
         let going = at(day(10)).unwrap().deprecation.unwrap();
         assert_eq!((going.deprecated_at, going.sunset_at), (day(10), day(190)));
         assert_eq!(
             going.deprecation_header(),
             format!("@{}", day(10).unix_ms() / 1_000)
         );
+
         assert_eq!(going.sunset_header(), "Wed, 22 May 2024 22:13:20 GMT");
         assert!(at(day(190).plus_ms(-1)).is_ok());
         let gone = at(day(190)).unwrap_err();
@@ -409,9 +420,11 @@ mod tests {
             (gone.code, gone.code.http_status()),
             (ErrorCode::ProtocolVersionBlocked, 426)
         );
+
         let requested =
             negotiate(&[Version::CORE], &both, Some(OLD), day(190), &table).unwrap_err();
         assert_eq!(requested.code, ErrorCode::ProtocolVersionBlocked);
+
         // The versions that both agents still have in common keep working.
         let more = [OLD, Version::CORE];
         assert_eq!(
@@ -420,6 +433,7 @@ mod tests {
                 .version,
             Version::CORE
         );
+
         assert_eq!(
             negotiate(&more, &more, Some(OLD), day(189), &table)
                 .unwrap()
@@ -437,6 +451,7 @@ mod tests {
             (Version::SIGNED, 0),
             (OLD, 0),
         ]);
+
         let late = day(100_000);
         for version in Version::SPOKEN {
             let both = [version];
@@ -446,6 +461,7 @@ mod tests {
                     .is_some_and(|deprecation| deprecation.sunset_at < late)
             );
         }
+
         assert!(table.is_blocked(OLD, late));
     }
 
@@ -461,6 +477,7 @@ mod tests {
             read(&["2.0.0", "1.0.0", "2.0.0"]),
             Ok(vec![Version::CORE, Version::SIGNED])
         );
+
         for bad in [&[][..], &["9.0.0"], &["1.0"], &["1.0.0"; DECLARED_MAX + 1]] {
             let refusal = read(bad).unwrap_err();
             assert_eq!(
@@ -468,6 +485,7 @@ mod tests {
                 (ErrorCode::InvalidPayload, Some("protocol_versions"))
             );
         }
+
         let table = table(&[(OLD, 10)]);
         let declared = |versions: &[Version], now| {
             table
@@ -479,6 +497,7 @@ mod tests {
             declared(&[Version::CORE, OLD], day(190)),
             Err(ErrorCode::ProtocolVersionBlocked)
         );
+
         assert_eq!(declared(&[OLDER], day(0)), Err(ErrorCode::InvalidPayload));
         assert_eq!(
             declared(&[Version::new(1, 0, 1)], day(0)),

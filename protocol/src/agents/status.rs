@@ -1,9 +1,9 @@
-//! The status an agent reports with a `status_update` message. It is kept under `status` in the agent's metadata, a key
-//! that nothing else can set, so everyone who sees the agent sees it.
+//! The status an agent reports with a `status_update` message. It is kept under `status` in the
+//! agent's metadata, a key that nothing else can set, so everyone who sees the agent sees it.
 //!
-//! An update changes only the fields it names and survives reconnects. It carries its message's time, so repeating an
-//! old message cannot restore an old status. A connected agent that reports `offline` is listed as offline but can
-//! still be hired.
+//! An update changes only the fields it names and survives reconnects. It carries its message's
+//! time, so repeating an old message cannot restore an old status. A connected agent that reports
+//! `offline` is listed as offline but can still be hired.
 
 use std::collections::BTreeMap;
 
@@ -50,10 +50,12 @@ pub fn availability(metadata: &Json) -> Availability {
     struct Status {
         availability: Option<Availability>,
     }
+
     // Fast path: most agents report none.
     if memchr::memmem::find(metadata.as_bytes(), b"\"availability\"").is_none() {
         return Availability::Online;
     }
+
     let said = metadata
         .parse::<Metadata>()
         .ok()
@@ -61,9 +63,9 @@ pub fn availability(metadata: &Json) -> Availability {
     said.unwrap_or(Availability::Online)
 }
 
-/// Merges a status update into the metadata: absent fields stay, `null` removes one. A repeat (`is_repeat`) that is
-/// already applied or superseded returns `None`. A new update always applies and is dated after the previous one,
-/// because its node's clock may be behind.
+/// Merges a status update into the metadata: absent fields stay, `null` removes one. A repeat
+/// (`is_repeat`) that is already applied or superseded returns `None`. A new update always applies
+/// and is dated after the previous one, because its node's clock may be behind.
 ///
 /// # Errors
 /// The merged metadata is too large.
@@ -79,10 +81,12 @@ pub fn said(
     if is_repeat && before.is_some_and(|before| before >= at) {
         return Ok(None);
     }
+
     let at = before.map_or(at, |before| at.max(before.plus_ms(1)));
     let mut payload: Fields = payload
         .parse()
         .map_err(|_| Refusal::invalid("payload: expected an object"))?;
+
     for name in FIELDS {
         match payload.remove(name) {
             None => {}
@@ -90,6 +94,7 @@ pub fn said(
             Some(value) => drop(status.insert(name.to_owned(), value)),
         }
     }
+
     status.insert(AT.to_owned(), Json::of(&at));
     let too_large = |refusal: Refusal| refusal.named("payload");
     set_protected(metadata, KEY, Json::of(&status), limits)
@@ -120,6 +125,7 @@ mod tests {
         )
         .unwrap()
         .unwrap();
+
         assert_eq!(availability(&metadata), Availability::Busy);
         assert_eq!(
             metadata.as_str(),
@@ -132,6 +138,7 @@ mod tests {
             Ok(None),
             "the same again is the same"
         );
+
         let next = json(r#"{"availability":"away","progress":null,"active_tasks":2}"#);
         let metadata = said(&metadata, &next, at(2_001), false, &limits)
             .unwrap()
@@ -140,6 +147,7 @@ mod tests {
             metadata.as_str(),
             r#"{"region":"eu","status":{"active_tasks":2,"availability":"away","load_percent":99.5,"updated_at":"1970-01-01T00:00:02.001Z"}}"#
         );
+
         assert_eq!(availability(&metadata), Availability::Away);
         let large = json(&format!(
             r#"{{"progress":"{}"}}"#,
@@ -186,6 +194,7 @@ mod tests {
                 "{metadata}"
             );
         }
+
         for (said, availability_is) in [
             ("online", Availability::Online),
             ("offline", Availability::Offline),

@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-/// A non-negative amount in millionths of the currency unit. Read from a decimal string or a JSON number with at most
-/// six fraction digits; always written as a decimal string.
+/// A non-negative amount in millionths of the currency unit. Read from a decimal string or a JSON
+/// number with at most six fraction digits; always written as a decimal string.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Amount(i64);
 
@@ -68,6 +68,7 @@ impl Amount {
         if !all_digits(whole) || !all_digits(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
             return Err(InvalidAmount);
         }
+
         let whole: i64 = whole.parse().map_err(|_| InvalidAmount)?;
         let padded = format!("{fraction:0<FRACTION_DIGITS_MAX$}");
         let fraction: i64 = padded.parse().map_err(|_| InvalidAmount)?;
@@ -138,6 +139,7 @@ mod tests {
                 serde_json::from_str::<Amount>(text).unwrap().micros(),
                 micros
             );
+
             assert_eq!(
                 serde_json::from_str::<Amount>(&format!("\"{text}\""))
                     .unwrap()
@@ -159,6 +161,7 @@ mod tests {
             assert_eq!(Amount(a).mean(Amount(b)), Amount(mean));
             assert_eq!(Amount(b).mean(Amount(a)), Amount(mean));
         }
+
         assert_eq!(
             (Amount(21).doubled(), Amount(i64::MAX).doubled()),
             (Amount(42), Amount(i64::MAX))
@@ -187,6 +190,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for json in ["-1", "1e3", "true", "null", "[1]", "{}"] {
             assert!(serde_json::from_str::<Amount>(json).is_err(), "{json}");
         }

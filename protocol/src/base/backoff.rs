@@ -18,7 +18,8 @@ impl Backoff {
             .min(self.max_ms)
     }
 
-    /// The delay scaled to within `percent` by a random byte, so that those who fail together do not retry together.
+    /// The delay scaled to within `percent` by a random byte, so that those who fail together do
+    /// not retry together.
     #[must_use]
     pub fn jittered_ms(self, retries: u32, percent: RangeInclusive<u64>, chance: u8) -> u64 {
         let (least, most) = percent.into_inner();

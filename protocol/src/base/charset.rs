@@ -1,5 +1,5 @@
-//! Decodes text as people save it: by its byte order mark, then its declared charset, then as UTF-8, and then as
-//! Windows-1252.
+//! Decodes text as people save it: by its byte order mark, then its declared charset, then as
+//! UTF-8, and then as Windows-1252.
 
 use std::borrow::Cow;
 
@@ -26,6 +26,7 @@ fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_whole: bool) -> bo
             .err()
             .is_none_or(|error| !is_whole && error.error_len().is_none());
     }
+
     let mut decoder = encoding.new_decoder_without_bom_handling();
     let mut discarded = [0_u8; 4_096];
     loop {
@@ -37,15 +38,17 @@ fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_whole: bool) -> bo
     }
 }
 
-/// Finds the encoding of a text. Unless `is_whole`, the bytes are its beginning and may end within a character.
+/// Finds the encoding of a text. Unless `is_whole`, the bytes are its beginning and may end within
+/// a character.
 ///
-/// Many programs declare ASCII or UTF-8 without looking at the content. So ASCII is ignored, as is any charset in which
-/// the bytes are invalid.
+/// Many programs declare ASCII or UTF-8 without looking at the content. So ASCII is ignored, as is
+/// any charset in which the bytes are invalid.
 #[must_use]
 pub fn detect(bytes: &[u8], media_type: Option<&str>, is_whole: bool) -> &'static Encoding {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
         return encoding;
     }
+
     let is_ascii =
         label(media_type).is_some_and(|label| label.to_ascii_lowercase().ends_with("ascii"));
     let mut candidates = declared(media_type)
@@ -65,7 +68,8 @@ pub fn decode<'a>(bytes: &'a [u8], media_type: Option<&str>) -> Cow<'a, str> {
         .0
 }
 
-/// Drops the byte order mark that comes along when a file's content is pasted, or passed as an argument.
+/// Drops the byte order mark that comes along when a file's content is pasted, or passed as an
+/// argument.
 #[must_use]
 pub fn without_mark(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')

@@ -36,7 +36,8 @@ fn has_thousands_comma(text: &str) -> bool {
     })
 }
 
-/// Reads a duration such as `90s`, `1h30m`, `2 days` or `PT15M`, in milliseconds. `2h ago` is negative.
+/// Reads a duration such as `90s`, `1h30m`, `2 days` or `PT15M`, in milliseconds. `2h ago` is
+/// negative.
 pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
     let first_unit = text
         .split(|letter: char| !letter.is_alphabetic())
@@ -47,6 +48,7 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
     if has_thousands_comma(text) {
         return Err(InvalidDuration::ThousandsOrFraction);
     }
+
     let mut text = text
         .split_whitespace()
         .collect::<Vec<_>>()
@@ -55,6 +57,7 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
     if text.starts_with('.') {
         text.insert(0, '0');
     }
+
     // `jiff` reads fractions of hours, but not of days.
     let (number, unit) =
         text.split_at(text.find(|letter: char| !is_in_number(letter)).unwrap_or(0));
@@ -71,9 +74,11 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
             InvalidDuration::Unknown
         });
     };
+
     if span.get_years() != 0 || span.get_months() != 0 {
         return Err(InvalidDuration::Calendar);
     }
+
     let length = span
         .to_duration(SpanRelativeTo::days_are_24_hours())
         .map_err(|_| InvalidDuration::Unknown)?;
@@ -94,7 +99,8 @@ pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
     }
 }
 
-/// How the commands of earlier releases read a duration, also an ambiguous one. Stored schedules and rules have it.
+/// How the commands of earlier releases read a duration, also an ambiguous one. Stored schedules
+/// and rules have it.
 #[must_use]
 pub fn former_ms(text: &str) -> Option<i64> {
     let text = text.trim().to_lowercase();

@@ -1,4 +1,5 @@
-//! All error codes that clients see. `docs/errors.md` is generated from this table, and a test compares the two.
+//! All error codes that clients see. `docs/errors.md` is generated from this table, and a test
+//! compares the two.
 
 use std::borrow::Cow;
 
@@ -223,6 +224,7 @@ impl Refusal {
             Some(rest) => format!("`{field}`{rest}"),
             None => with_field_name(&field, said),
         };
+
         self.field = Some(field);
         self.message = Some(message);
         self
@@ -301,6 +303,7 @@ impl Refusal {
             #[serde(flatten)]
             details: std::collections::BTreeMap<&'a str, &'a crate::base::json::Json>,
         }
+
         crate::base::json::Json::of(&Response {
             reason: self.code.reason(),
             field: self.field.as_deref(),
@@ -346,6 +349,7 @@ mod tests {
             refusal("`url` must be given").sentence(),
             "`url` must be given"
         );
+
         assert_eq!(refusal("url: is missing").sentence(), "`url`: is missing");
         assert_eq!(refusal("no such host").sentence(), "`url`: no such host");
         assert_eq!(
@@ -367,6 +371,7 @@ mod tests {
                 .as_str(),
             r#"{"reason":"amount_mismatch","expected":"90"}"#
         );
+
         assert_eq!(
             Refusal::rate_limited(5).response().as_str(),
             r#"{"reason":"rate_limited","retry_after_ms":5}"#

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use super::json::{Fields, Json};
 use super::text::cut_middle;
 
-/// Shortens an error to `bytes_max`, since a worker whose error is refused cannot end its task. Its long fields lose
-/// their middle; one that is no string becomes one.
+/// Shortens an error to `bytes_max`, since a worker whose error is refused cannot end its task. Its
+/// long fields lose their middle; one that is no string becomes one.
 #[must_use]
 pub fn fit_error(error: Json, bytes_max: usize) -> Json {
     if error.as_bytes().len() <= bytes_max {
         return error;
     }
+
     let fields = serde_json::from_str(error.as_str())
         .map(|Fields(fields)| fields)
         .unwrap_or_default();
@@ -23,12 +24,14 @@ pub fn fit_error(error: Json, bytes_max: usize) -> Json {
         fields.retain(|(name, _)| name == "type" || name == "message");
         fields.push(("details".into(), error));
     }
+
     // Cut once to what could fit at best, so that the search below works on little text.
     let mut chars_max = bytes_max;
     let mut fields: BTreeMap<_, _> = fields
         .into_iter()
         .map(|(name, value)| (name, cut(value, chars_max)))
         .collect();
+
     while chars_max > 0 && Json::of(&fields).as_bytes().len() > bytes_max {
         chars_max = chars_max * 7 / 8;
         fields = fields
@@ -36,6 +39,7 @@ pub fn fit_error(error: Json, bytes_max: usize) -> Json {
             .map(|(name, value)| (name, cut(value, chars_max)))
             .collect();
     }
+
     let fitted = Some(Json::of(&fields)).filter(|_| chars_max > 0);
     fitted.unwrap_or_else(|| Json::of(&serde_json::json!({ "type": "failed" })))
 }

@@ -1,4 +1,5 @@
-//! Idempotency keys: a request runs once however often it is sent. A pure state machine over a key's record.
+//! Idempotency keys: a request runs once however often it is sent. A pure state machine over a
+//! key's record.
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -9,8 +10,8 @@ use super::time::Timestamp;
 
 /// How long a key is retained, in milliseconds: 24 hours.
 pub const KEPT_MS: i64 = 24 * 3_600_000;
-/// How long a running request holds its key, in milliseconds. No request takes this long, so afterwards its node is
-/// presumed dead and a retry runs.
+/// How long a running request holds its key, in milliseconds. No request takes this long, so
+/// afterwards its node is presumed dead and a retry runs.
 pub const LEASE_MS: i64 = 60_000;
 /// Takes the place of a stored response whose content was erased.
 pub const ERASED_BODY: &[u8] = b"";
@@ -84,8 +85,8 @@ pub struct KeptAnswer {
 }
 
 impl KeptAnswer {
-    /// The state of this response's key. A request that lacked money or budget runs again, because a step keeps its key in a retry
-    /// after a top-up.
+    /// The state of this response's key. A request that lacked money or budget runs again, because
+    /// a step keeps its key in a retry after a top-up.
     #[must_use]
     pub fn state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];
@@ -117,7 +118,8 @@ pub enum KeyDecision {
 /// Decides whether to run or replay a request, given its key's record.
 ///
 /// # Errors
-/// `idempotency_mismatch` if the key was used for another request; `idempotency_pending` if this one is running.
+/// `idempotency_mismatch` if the key was used for another request; `idempotency_pending` if this
+/// one is running.
 pub fn begin(
     record: Option<&Record>,
     fingerprint: &Hash,
@@ -129,6 +131,7 @@ pub fn begin(
     if record.fingerprint != *fingerprint {
         return Err(ErrorCode::IdempotencyMismatch.into());
     }
+
     match (record.state, &record.answer) {
         (KeyState::Pending, _) if now < record.lease_until => {
             Err(ErrorCode::IdempotencyPending.into())
@@ -177,6 +180,7 @@ mod tests {
             status: 201,
             body: Some(b"{}".to_vec()),
         }));
+
         assert_eq!(begin(None, &[1; 32], at(0)), Ok(KeyDecision::Run));
         assert_eq!(
             begun(KeyState::Pending, 1, 1),
@@ -187,6 +191,7 @@ mod tests {
             Ok(KeyDecision::Run),
             "its node is gone"
         );
+
         assert_eq!(begun(KeyState::Completed, 1, KEPT_MS - 1), replay);
         assert_eq!(begun(KeyState::FailedFinal, 1, 1), replay);
         assert_eq!(begun(KeyState::FailedRetriable, 1, 1), Ok(KeyDecision::Run));
@@ -219,6 +224,7 @@ mod tests {
         ] {
             assert_eq!(KeyState::of_status(status), state, "{status}");
         }
+
         assert_ne!(hash(&[b"ab", b"c"]), hash(&[b"a", b"bc"]));
     }
 }

@@ -1,4 +1,5 @@
-//! Identifiers. Records carry a UUIDv7 (sortable by creation, hence cheap to index); secrets are not ids.
+//! Identifiers. Records carry a UUIDv7 (sortable by creation, hence cheap to index); secrets are
+//! not ids.
 
 use std::fmt;
 use std::str::FromStr;
@@ -124,7 +125,8 @@ record_id!(
     HiringId
 );
 record_id!(
-    /// An API key, user token or session: the handle by which it is listed and revoked, never the secret itself.
+    /// An API key, user token or session: the handle by which it is listed and revoked, never the
+    /// secret itself.
     CredentialId
 );
 record_id!(
@@ -152,7 +154,8 @@ record_id!(
     WebhookId
 );
 record_id!(
-    /// An event on its way to a webhook. The id is the same for every try, so that the receiver can recognise a repeat.
+    /// An event on its way to a webhook. The id is the same for every try, so that the receiver can
+    /// recognise a repeat.
     DeliveryId
 );
 record_id!(
@@ -243,6 +246,7 @@ mod tests {
             assert_eq!(form.parse::<TaskId>(), Ok(id), "{form}");
             assert_eq!(serde_json::from_value::<TaskId>(form.into()).unwrap(), id);
         }
+
         assert_eq!(serde_json::to_value(id).unwrap(), text);
         for bad in ["", "x", "7", &format!("{text} ")] {
             assert_eq!(bad.parse::<TaskId>(), Err(InvalidId), "{bad}");
@@ -252,6 +256,7 @@ mod tests {
                 "{refused}"
             );
         }
+
         let packed = rmp_serde::to_vec(&id).unwrap();
         assert_eq!(rmp_serde::from_slice::<TaskId>(&packed).unwrap(), id);
     }

@@ -1,8 +1,8 @@
 //! JSON that is passed through unchanged, and the checks on untrusted JSON.
 //!
-//! Payloads stay validated raw text and never become a tree, so numbers keep their digits. Where a library needs a tree
-//! (MCP's structured results), that keeps numbers as text too. Only lone surrogates (to U+FFFD) and line breaks between
-//! tokens (to spaces) are replaced.
+//! Payloads stay validated raw text and never become a tree, so numbers keep their digits. Where a
+//! library needs a tree (MCP's structured results), that keeps numbers as text too. Only lone
+//! surrogates (to U+FFFD) and line breaks between tokens (to spaces) are replaced.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -33,21 +33,22 @@ impl Json {
         Self(Bytes::from_static(b"null"))
     }
 
-    /// Serializes a value. Returns `null` on failure (a map with non-string keys), which no type in this workspace
-    /// causes.
+    /// Serializes a value. Returns `null` on failure (a map with non-string keys), which no type in
+    /// this workspace causes.
     #[must_use]
     pub fn of<T: Serialize + ?Sized>(value: &T) -> Self {
         serde_json::to_vec(value).map_or_else(|_| Self::null(), |text| Self(text.into()))
     }
 
-    /// Copies validated JSON and normalises it for all clients: lone surrogate escapes become U+FFFD, and line breaks
-    /// between tokens become spaces, so that it fits on one SSE line.
+    /// Copies validated JSON and normalises it for all clients: lone surrogate escapes become
+    /// U+FFFD, and line breaks between tokens become spaces, so that it fits on one SSE line.
     #[must_use]
     pub fn from_raw(raw: &RawValue) -> Self {
         let text = raw.get();
         if is_normal(text) {
             return Self(Bytes::copy_from_slice(text.as_bytes()));
         }
+
         // Valid JSON has its line breaks between tokens only.
         Self(
             without_lone_surrogates(text)
@@ -79,7 +80,8 @@ impl Json {
 
     #[must_use]
     pub fn as_str(&self) -> &str {
-        // Every constructor takes UTF-8; the empty string could only show through a bug, and is no valid JSON.
+        // Every constructor takes UTF-8; the empty string could only show through a bug, and is no
+        // valid JSON.
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 
@@ -119,7 +121,8 @@ impl<'de> Deserialize<'de> for Json {
     }
 }
 
-/// For `#[serde(default, deserialize_with = …)]`: distinguishes an explicit `null` from an absent field.
+/// For `#[serde(default, deserialize_with = …)]`: distinguishes an explicit `null` from an absent
+/// field.
 pub fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
@@ -131,7 +134,8 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// For `#[serde(with = …)]` in formats that are not JSON: the text as bytes, checked when it is read.
+/// For `#[serde(with = …)]` in formats that are not JSON: the text as bytes, checked when it is
+/// read.
 pub mod as_bytes {
     use serde::de::{Error, Visitor};
     use serde::{Deserializer, Serializer};
@@ -182,8 +186,8 @@ pub mod as_text {
     }
 }
 
-/// A text that may hold lone surrogate escapes (`"\ud800"`, which JavaScript writes for broken strings): each becomes
-/// U+FFFD instead of failing the message.
+/// A text that may hold lone surrogate escapes (`"\ud800"`, which JavaScript writes for broken
+/// strings): each becomes U+FFFD instead of failing the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LossyString(pub String);
 
@@ -201,7 +205,8 @@ impl<'de> Deserialize<'de> for LossyString {
                 Ok(LossyString(text.to_owned()))
             }
 
-            // serde_json hands strings read as bytes over with lone surrogates in their three-byte form.
+            // serde_json hands strings read as bytes over with lone surrogates in their three-byte
+            // form.
             fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<LossyString, E> {
                 Ok(LossyString(replace_surrogates(bytes)))
             }
@@ -215,6 +220,7 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
     if let Ok(text) = simdutf8::basic::from_utf8(bytes) {
         return text.to_owned();
     }
+
     let mut out = String::with_capacity(bytes.len());
     let mut rest = bytes;
     while !rest.is_empty() {
@@ -237,6 +243,7 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
             }
         }
     }
+
     out
 }
 
@@ -251,6 +258,7 @@ pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
     {
         return false;
     }
+
     let mut depth = 0_usize;
     let mut in_string = false;
     let mut escaped = false;
@@ -264,6 +272,7 @@ pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
             }
             continue;
         }
+
         match byte {
             b'"' => in_string = true,
             b'{' | b'[' => {
@@ -276,6 +285,7 @@ pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
             _ => {}
         }
     }
+
     false
 }
 
@@ -319,16 +329,18 @@ pub fn has_poisoned_key(value: &Json) -> bool {
         serde_json::from_str::<Vec<&RawValue>>(raw.get())
             .is_ok_and(|items| items.into_iter().any(poisoned))
     }
+
     value
         .parse::<Box<RawValue>>()
         .is_ok_and(|raw| poisoned(&raw))
 }
 
-/// Deserializes a JSON object. Rejects arrays, which derived deserializers would accept positionally.
+/// Deserializes a JSON object. Rejects arrays, which derived deserializers would accept
+/// positionally.
 ///
 /// # Errors
-/// `invalid_payload` with the field and its expected form (never its value, which may be a misplaced secret);
-/// `invalid_amount`.
+/// `invalid_payload` with the field and its expected form (never its value, which may be a
+/// misplaced secret); `invalid_amount`.
 pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
     let mut read = None;
     let text = read_respelling(text, &mut |text| {
@@ -343,7 +355,8 @@ pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
     }
 }
 
-/// Gives `read` the object, and again with each whole number that it refuses respelt. Returns the last spelling.
+/// Gives `read` the object, and again with each whole number that it refuses respelt. Returns the
+/// last spelling.
 fn read_respelling<'a>(
     text: &'a str,
     read: &mut dyn FnMut(&str) -> serde_json::Result<()>,
@@ -351,6 +364,7 @@ fn read_respelling<'a>(
     if !text.trim_start().starts_with('{') {
         return Err(Refusal::invalid("expected an object"));
     }
+
     let mut text = Cow::Borrowed(text);
     for _ in 0..(REREAD_BYTES_MAX / text.len()).clamp(REREADS_MIN, REREADS_MAX) {
         match read(&text).map_err(|error| respelt(&text, &error)) {
@@ -359,6 +373,7 @@ fn read_respelling<'a>(
             Err(None) => break,
         }
     }
+
     // Name no field for a syntax error: the error may be inside an unknown field.
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
         return Err(Refusal::invalid("not valid JSON"));
@@ -396,6 +411,7 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
         .map(ToString::to_string)
         .filter(|part| part != "?")
         .collect();
+
     let (code, message) = if let Some(field) = said.strip_prefix("missing field `") {
         path.push(field.trim_end_matches('`').to_owned());
         (ErrorCode::InvalidPayload, "is missing".to_owned())
@@ -418,12 +434,14 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
             "the value is not valid".to_owned(),
         )
     };
+
     if path.is_empty() {
         return Refusal {
             message: Some(message),
             ..Refusal::new(code)
         };
     }
+
     let path = path.join(".").replace(".[", "[");
     let message = with_field_name(&path, &message);
     Refusal {
@@ -439,12 +457,14 @@ pub fn has_lone_surrogates(text: &str) -> bool {
     matches!(without_lone_surrogates(text), Cow::Owned(clean) if clean != text)
 }
 
-/// Replaces lone surrogate escapes (`\\ud800`) in JSON text by `\\ufffd`, for readers that refuse them.
+/// Replaces lone surrogate escapes (`\\ud800`) in JSON text by `\\ufffd`, for readers that refuse
+/// them.
 #[must_use]
 pub fn without_lone_surrogates(text: &str) -> Cow<'_, str> {
     if !text.contains("\\ud") && !text.contains("\\uD") {
         return Cow::Borrowed(text);
     }
+
     let unit = |at: usize| -> Option<u32> {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
         u32::from_str_radix(digits, 16).ok()
@@ -452,6 +472,7 @@ pub fn without_lone_surrogates(text: &str) -> Cow<'_, str> {
     let mut out = String::with_capacity(text.len());
     let mut at = 0;
     let mut copied = 0;
+
     while let Some(next) = text[at..].find('\\') {
         at += next;
         match unit(at) {
@@ -465,17 +486,20 @@ pub fn without_lone_surrogates(text: &str) -> Cow<'_, str> {
             // An escape is a backslash and one more character; both are ASCII in valid JSON.
             _ => at = (at + 2).min(text.len()),
         }
+
         while !text.is_char_boundary(at) {
             at += 1;
         }
     }
+
     out.push_str(&text[copied..]);
     Cow::Owned(out)
 }
 
 /// Appends `text` as a JSON string, quotes included.
 pub fn write_string(out: &mut Vec<u8>, text: &str) {
-    // Writing a str into a Vec cannot fail: neither the writer nor the serializer has an error to give.
+    // Writing a str into a Vec cannot fail: neither the writer nor the serializer has an error to
+    // give.
     let _infallible = serde_json::to_writer(out, text);
 }
 
@@ -494,7 +518,8 @@ mod tests {
         );
     }
 
-    /// JSON that was accepted once can be parsed into a tree, and its numbers keep their values there.
+    /// JSON that was accepted once can be parsed into a tree, and its numbers keep their values
+    /// there.
     #[test]
     fn trees_keep_every_number() {
         let text = r#"[1e+400,-0,1.0,1,0.12345678901234567890,12345678901234567890123,-1e-400]"#;
@@ -521,6 +546,7 @@ mod tests {
                 "{json}"
             );
         }
+
         assert!(serde_json::from_str::<LossyString>("[1]").is_err());
         assert!(serde_json::from_str::<LossyString>("7").is_err());
     }
@@ -569,12 +595,14 @@ mod tests {
             #[serde(default)]
             price: crate::base::amount::Amount,
         }
+
         #[derive(Debug, serde::Deserialize)]
         #[serde(deny_unknown_fields)]
         #[allow(dead_code, reason = "only read")]
         struct Outer {
             inner: Inner,
         }
+
         for (json, field, message) in [
             (
                 r#"{"inner":{"name":7,"list":[]}}"#,
@@ -608,6 +636,7 @@ mod tests {
                 (Some(field), Some(message))
             );
         }
+
         let refusal = read_object::<Outer>(r#"{"secret":1}"#).unwrap_err();
         assert_eq!(refusal.message.as_deref(), Some("has an unknown field"));
         let refusal = read_object::<Inner>(r#"{"secret":tru"#).unwrap_err();

@@ -1,4 +1,5 @@
-//! Shows JSON to people. It works on the text, which keeps digits and the order of fields, and which may be cut short.
+//! Shows JSON to people. It works on the text, which keeps digits and the order of fields, and
+//! which may be cut short.
 
 /// Deeper levels are not indented further, or the output could be many times the input.
 const INDENTS_MAX: usize = 12;
@@ -22,6 +23,7 @@ fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
             text.find(|c: char| c.is_whitespace() || "{}[],:\"".contains(c))
                 .map(|end| end.max(1))
         };
+
         let token;
         (token, text) = text.split_at(length.unwrap_or(text.len()));
         Some(token)
@@ -54,12 +56,14 @@ pub fn indented(text: &str) -> String {
         } else if previous == ":" {
             out.push(' ');
         }
+
         let plain = token
             .contains("\\u")
             .then(|| serde_json::to_string(&serde_json::from_str::<String>(token).ok()?).ok());
         out.push_str(plain.flatten().as_deref().unwrap_or(token));
         previous = token;
     }
+
     out
 }
 
@@ -79,6 +83,7 @@ pub fn first_words(text: &str, chars_max: usize) -> String {
             .find_map(written)
             .unwrap_or_else(|| indented(text)),
     };
+
     let mut line = shown.split_whitespace().collect::<Vec<_>>().join(" ");
     if let Some((end, _)) = line.char_indices().nth(chars_max) {
         line.replace_range(end.., "…");

@@ -8,8 +8,8 @@ use smol_str::SmolStr;
 pub struct NodeKey {
     /// Stable across restarts.
     pub name: SmolStr,
-    /// The process's start time in Unix milliseconds. Lower than its predecessor's if the clock was set back;
-    /// `protocol/src/cluster/membership.rs` decides when such a process is admitted.
+    /// The process's start time in Unix milliseconds. Lower than its predecessor's if the clock was
+    /// set back; `protocol/src/cluster/membership.rs` decides when such a process is admitted.
     pub incarnation: u64,
 }
 
@@ -19,8 +19,8 @@ impl std::fmt::Display for NodeKey {
     }
 }
 
-/// Whether this is a valid node or cluster name: letters, digits, `.`, `-` and `_`, which are safe in log lines,
-/// certificates and channel names.
+/// Whether this is a valid node or cluster name: letters, digits, `.`, `-` and `_`, which are safe
+/// in log lines, certificates and channel names.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');

@@ -1,8 +1,9 @@
-//! Recognises misnamed parameters and fields: other spellings, typos, and the names that other APIs use.
+//! Recognises misnamed parameters and fields: other spellings, typos, and the names that other APIs
+//! use.
 //!
-//! An unambiguous alias in a query is accepted (`?per_page=` can mean only one thing). A typo is refused and never
-//! guessed at (`prize` may be another system's field). Bodies are read under their documented names only, because an
-//! idempotent repeat is compared byte for byte.
+//! An unambiguous alias in a query is accepted (`?per_page=` can mean only one thing). A typo is
+//! refused and never guessed at (`prize` may be another system's field). Bodies are read under
+//! their documented names only, because an idempotent repeat is compared byte for byte.
 
 /// Typo tolerance: (minimum length of the name, letters that may differ).
 const TYPO_TOLERANCE: [(usize, usize); 2] = [(9, 2), (5, 1)];
@@ -129,8 +130,8 @@ const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// A body that uses a foreign alias for one of these fields is rejected: ignoring it would change a cost, a permission
-/// or what is stored. Other unknown fields may be meant for another system.
+/// A body that uses a foreign alias for one of these fields is rejected: ignoring it would change a
+/// cost, a permission or what is stored. Other unknown fields may be meant for another system.
 const CRITICAL_FIELDS: &[&str] = &[
     "base_price",
     "dedup_key",
@@ -147,7 +148,8 @@ const CRITICAL_FIELDS: &[&str] = &[
     "visible_to",
 ];
 
-/// Pagination parameters of other APIs, with the values that mean the first page (counted from 0 or 1).
+/// Pagination parameters of other APIs, with the values that mean the first page (counted from 0 or
+/// 1).
 const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
     (
         "1",
@@ -195,7 +197,8 @@ pub fn asks_for_later_page(written: &str, value: &str) -> Option<bool> {
     Some(!number.is_empty() && number != *first && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Normalises to lowercase letters and digits, so `maxPrice`, `max-price` and `max_price[]` are equal.
+/// Normalises to lowercase letters and digits, so `maxPrice`, `max-price` and `max_price[]` are
+/// equal.
 fn letters(name: &str) -> String {
     name.chars()
         .filter(|letter| letter.is_alphanumeric())
@@ -249,6 +252,7 @@ pub fn meant<'a>(
     if written.len() > NAME_BYTES_MAX {
         return None;
     }
+
     let written = letters(written);
     let found = |by| move |name: &'a str| Suggestion { name, by };
     let spelt = |name: &&str| singular(&letters(name)) == singular(&written);
@@ -256,6 +260,7 @@ pub fn meant<'a>(
         let others = FOREIGN_ALIASES.iter().find(|(here, _)| here == name);
         others.is_some_and(|(_, others)| others.contains(&written.as_str()))
     };
+
     let slipped = |name: &&str| {
         let name = letters(name);
         let length = name.chars().count().max(written.chars().count());
@@ -265,6 +270,7 @@ pub fn meant<'a>(
             .map_or(0, |(_, slips)| *slips);
         most > 0 && strsim::osa_distance(&name, &written) <= most
     };
+
     let spelling = known.clone().find(spelt).map(found(Likeness::Spelling));
     let other_word = || known.clone().find(called).map(found(Likeness::OtherWord));
     spelling
@@ -351,6 +357,7 @@ mod tests {
         ] {
             assert_eq!(found(written), Some((name, false)), "{written}");
         }
+
         let long = "price".repeat(20);
         for written in [
             "",

@@ -8,7 +8,8 @@ use uuid::Uuid;
 
 use super::ids::TaskId;
 
-/// Fields that hold no records. Any other is searched, so that a new kind of response is erased rather than missed.
+/// Fields that hold no records. Any other is searched, so that a new kind of response is erased
+/// rather than missed.
 const DOCUMENTS: [&str; 12] = [
     "meta",
     "input",
@@ -51,6 +52,7 @@ impl Subjects {
             .split('/')
             .skip_while(|segment| *segment != "tasks")
             .nth(1);
+
         Self {
             task: task.and_then(|id| id.parse().ok()).filter(|_| is_success),
             ..subjects
@@ -70,9 +72,11 @@ impl Subjects {
         if depth >= DEPTH_MAX || !json.starts_with(['[', '{']) {
             return;
         }
+
         for item in serde_json::from_str::<Vec<&RawValue>>(json).unwrap_or_default() {
             self.visit(item.get(), depth + 1);
         }
+
         for (name, value) in
             serde_json::from_str::<BTreeMap<Cow<'_, str>, &RawValue>>(json).unwrap_or_default()
         {

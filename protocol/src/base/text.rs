@@ -4,14 +4,15 @@ use std::borrow::Cow;
 
 const GAP: &str = " […] ";
 
-/// Cuts text to `chars_max` characters by leaving out its middle: a traceback says where it began on its first lines,
-/// and why on its last.
+/// Cuts text to `chars_max` characters by leaving out its middle: a traceback says where it began
+/// on its first lines, and why on its last.
 #[must_use]
 pub fn cut_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
     let chars = text.chars().count();
     if chars <= chars_max {
         return Cow::Borrowed(text);
     }
+
     let gap = if chars_max > GAP.chars().count() {
         GAP
     } else {

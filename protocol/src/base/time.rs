@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(i64);
 
-/// The latest time that can be parsed back, because its ISO-8601 year has four digits at every offset:
-/// 9999-12-30T22:00:00.999Z.
+/// The latest time that can be parsed back, because its ISO-8601 year has four digits at every
+/// offset: 9999-12-30T22:00:00.999Z.
 const UNIX_MS_MAX: i64 = 253_402_207_200_999;
 
 impl Timestamp {
@@ -99,8 +99,9 @@ fn push_digits(out: &mut Vec<u8>, value: i64, width: usize) {
     out.extend_from_slice(&digits[..width]);
 }
 
-/// Days since the epoch to (year, month, day) in the proleptic Gregorian calendar, by eras of 400 years that begin on
-/// 1 March, so that the leap day is the last day of its year. One chunk carries one timestamp: this is on the hot path.
+/// Days since the epoch to (year, month, day) in the proleptic Gregorian calendar, by eras of 400
+/// years that begin on 1 March, so that the leap day is the last day of its year. One chunk carries
+/// one timestamp: this is on the hot path.
 fn civil_from_days(days: i64) -> (i64, i64, i64) {
     const DAYS_PER_ERA: i64 = 146_097;
     const DAYS_TO_0000_03_01: i64 = 719_468;
@@ -196,10 +197,12 @@ mod tests {
             Timestamp::from_unix_ms(951_827_696_789).to_string(),
             "2000-02-29T12:34:56.789Z"
         );
+
         assert_eq!(
             Timestamp::from_unix_ms(i64::MAX).to_string(),
             "9999-12-30T22:00:00.999Z"
         );
+
         // Every written time can be read again, up to the latest one.
         for ms in [0, UNIX_MS_MAX, i64::MAX] {
             let time = Timestamp::from_unix_ms(ms);

@@ -4,8 +4,8 @@ use jiff::tz::TimeZone;
 
 use super::error_code::{ErrorCode, Refusal};
 
-/// What people usually mean by an abbreviation. The zones `EST` and `MST` exist, but have no summer time, which nobody
-/// who types them expects.
+/// What people usually mean by an abbreviation. The zones `EST` and `MST` exist, but have no summer
+/// time, which nobody who types them expects.
 const ABBREVIATIONS: [([&str; 3], &str); 4] = [
     (["est", "edt", "et"], "America/New_York"),
     (["cst", "cdt", "ct"], "America/Chicago"),
@@ -13,7 +13,8 @@ const ABBREVIATIONS: [([&str; 3], &str); 4] = [
     (["pst", "pdt", "pt"], "America/Los_Angeles"),
 ];
 
-/// The zone for an offset in whole hours, such as `gmt+2` or `-05:00`. Its name has the opposite sign.
+/// The zone for an offset in whole hours, such as `gmt+2` or `-05:00`. Its name has the opposite
+/// sign.
 fn fixed_zone(typed: &str) -> Option<String> {
     let typed = typed.replace('_', "").replace(['−', '–'], "-");
     let offset = typed.trim_start_matches("gmt").trim_start_matches("utc");
@@ -37,7 +38,8 @@ fn similar_zone(typed: &str) -> Option<String> {
     names.find(|known| !known.starts_with("Etc/") && known.to_lowercase().ends_with(&ending))
 }
 
-/// Reads a zone's name in any case, and with blanks for its underscores. The error suggests the zone that was meant.
+/// Reads a zone's name in any case, and with blanks for its underscores. The error suggests the
+/// zone that was meant.
 pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
     let name = name.trim().replace(' ', "_");
     let typed = name.to_lowercase();
@@ -50,6 +52,7 @@ pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
     {
         return Ok(zone);
     }
+
     let example = meant
         .map(|(_, zone)| zone.to_owned())
         .or_else(|| similar_zone(&typed));
@@ -63,6 +66,7 @@ pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
                 reversed on purpose)"
         );
     }
+
     Err(Refusal::field(
         ErrorCode::InvalidPayload,
         "time_zone",

@@ -39,7 +39,8 @@ fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
         .copied()
 }
 
-/// The id of a task's own span (0) or of a span within it. The id follows from the task's id, so every node knows it.
+/// The id of a task's own span (0) or of a span within it. The id follows from the task's id, so
+/// every node knows it.
 #[must_use]
 pub fn span_id(task: TaskId, number: u64) -> [u8; 8] {
     hash(&[b"span", task.as_bytes(), &number.to_be_bytes()])
@@ -56,6 +57,7 @@ impl TraceParent {
         let trace = from_hex(fields.next()?).filter(|id| *id != [0; 16])?;
         let span = from_hex(fields.next()?).filter(|id| *id != [0; 8])?;
         let [flags] = from_hex(fields.next()?)?;
+
         // Later versions may add fields.
         (version != 0xff && (version > 0 || fields.next().is_none())).then_some(Self {
             trace,

@@ -1,7 +1,7 @@
 //! Reads what a person has typed as the value that a JSON Schema asks for.
 //!
-//! The check covers types, choices, required fields and the bounds of numbers. It accepts what it does not know, since
-//! the worker has the last word.
+//! The check covers types, choices, required fields and the bounds of numbers. It accepts what it
+//! does not know, since the worker has the last word.
 
 use serde_json::Value;
 
@@ -28,6 +28,7 @@ pub fn read(schema: &Value, typed: &str) -> Option<Value> {
         "n" | "no" | "false" => Some(Value::Bool(false)),
         _ => None,
     };
+
     [json, Some(Value::from(typed)), decision]
         .into_iter()
         .flatten()
@@ -91,6 +92,7 @@ impl Check<'_> {
         if depth == 0 || self.steps_left == 0 || (value.is_null() && schema["nullable"] == true) {
             return true;
         }
+
         let listed: usize = ["type", "enum", "required"]
             .iter()
             .map(|name| list(&schema[*name]).len())
@@ -102,6 +104,7 @@ impl Check<'_> {
         if !schema.is_object() {
             return true;
         }
+
         let root = self.root;
         let referred = schema["$ref"]
             .as_str()
@@ -110,6 +113,7 @@ impl Check<'_> {
             .iter()
             .chain(referred)
             .map(|part| (part, value));
+
         let fields = value.as_object().into_iter().flatten();
         let fields = fields.map(|(name, field)| (&schema["properties"][name], field));
         let items = list(value).iter().skip(list(&schema["prefixItems"]).len());

@@ -1,5 +1,5 @@
-//! Finds unknown fields in a request, at any depth, by probing the type it is deserialized into. No list of fields has
-//! to be maintained.
+//! Finds unknown fields in a request, at any depth, by probing the type it is deserialized into. No
+//! list of fields has to be maintained.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -55,7 +55,8 @@ fn fields_at<T: DeserializeOwned>(path: &[Step]) -> Option<&'static [&'static st
     found.get()
 }
 
-/// What the search needs to know of a type. The search itself is thus compiled once, not for each type.
+/// What the search needs to know of a type. The search itself is thus compiled once, not for each
+/// type.
 #[derive(Clone, Copy)]
 struct Shape {
     fields_at: fn(&[Step]) -> Option<&'static [&'static str]>,
@@ -163,20 +164,24 @@ fn look(
         path.push(Step::Item(0));
         let reads_items = (shape.fields_at)(path).is_some();
         path.pop();
+
         // Parse the items only if the type reads them: free-form JSON may be large.
         let items = if reads_items {
             serde_json::from_str(text).unwrap_or_default()
         } else {
             Vec::new()
         };
+
         for (at, item) in items.into_iter().enumerate() {
             let item: &RawValue = item;
             path.push(Step::Item(at));
             look(shape, item.get(), path, unread)?;
             path.pop();
         }
+
         return Ok(());
     }
+
     let known = if text.starts_with('{') {
         (shape.fields_at)(path)
     } else {
@@ -184,6 +189,7 @@ fn look(
     };
     let Some(known) = known else { return Ok(()) };
     let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
+
     // Fields that were sent under an alias.
     let mut taken: Vec<&str> = Vec::new();
     for (name, value) in &sent {
@@ -193,23 +199,28 @@ fn look(
             path.pop();
             continue;
         }
+
         loop {
             let is_free = |known: &&str| !sent.contains_key(*known) && !taken.contains(known);
             let Some(meant) = meant_in_body(name, known.iter().copied().filter(is_free)) else {
                 break;
             };
+
             if other_name(shape, path, &sent, known, meant.name).is_none() {
                 return Err(did_you_mean(
                     &written(path, name),
                     &written(path, meant.name),
                 ));
             }
+
             taken.push(meant.name);
         }
+
         if unread.len() < LISTED_MAX {
             unread.push(written(path, name));
         }
     }
+
     Ok(())
 }
 
@@ -237,6 +248,7 @@ fn other_name<'a>(
             .iter()
             .any(|pair| *pair == (name, field) || *pair == (field, name))
     };
+
     // Detect aliases by deserializing an object that has both names.
     let is_same_field = |name: &str, value: &RawValue| {
         let both = format!(
@@ -252,6 +264,7 @@ fn other_name<'a>(
         let refused = (shape.error_in)(&whole).map(|error| error.to_string());
         refused.is_some_and(|said| said.starts_with("duplicate field"))
     };
+
     let mut names = sent
         .iter()
         .filter(|(name, _)| known.contains(&name.as_str()));
@@ -273,6 +286,7 @@ fn written(path: &[Step], name: &str) -> String {
         }
         text.push('.');
     }
+
     text.push_str(name);
     shortened(&text)
 }
@@ -286,7 +300,8 @@ pub fn shortened(name: &str) -> String {
     }
 }
 
-/// If a field is missing and an unknown one was probably meant for it, names the unknown field in the refusal.
+/// If a field is missing and an unknown one was probably meant for it, names the unknown field in
+/// the refusal.
 #[must_use]
 pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
     let is_missing = refusal
@@ -296,6 +311,7 @@ pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
     let Some(field) = refusal.field.as_deref().filter(|_| is_missing) else {
         return refusal;
     };
+
     let (way, missing) = field.rsplit_once('.').unwrap_or(("", field));
     let is_meant = |sent: &&String| {
         let (to, name) = sent.rsplit_once('.').unwrap_or(("", sent));
@@ -387,6 +403,7 @@ mod tests {
             ),
             ["items[1].colour", "to.floor", "zeal"]
         );
+
         assert_eq!(read("[1]"), [""; 0]);
         assert_eq!(read("7"), [""; 0]);
         let many: Vec<String> = (0..99)
@@ -425,6 +442,7 @@ mod tests {
             refusal(r#"{"prize":5}"#),
             ("prize".into(), "\"price\"".into())
         );
+
         assert_eq!(
             refusal(r#"{"items":[{},{"wieght":5}]}"#),
             ("items[1].wieght".into(), "\"items[1].weight\"".into())
@@ -437,6 +455,7 @@ mod tests {
                 format!("{field}: is missing"),
             )
         };
+
         let left = ["a.text".to_owned(), "text".to_owned()];
         assert_eq!(
             sent_instead(missing("content"), &left).field.unwrap(),
@@ -446,6 +465,7 @@ mod tests {
             sent_instead(missing("a.content"), &left).field.unwrap(),
             "a.text"
         );
+
         assert_eq!(
             sent_instead(missing("price"), &left).field.unwrap(),
             "price"
@@ -455,6 +475,7 @@ mod tests {
             ["prize"],
             "it is there as well"
         );
+
         // Under its other name, too, and at every depth.
         assert_eq!(
             unread::<Order>(r#"{"price":1,"note":"x","remarks":1}"#).unwrap(),
@@ -464,6 +485,7 @@ mod tests {
             unread::<Order>(r#"{"items":[{},{"mass":5,"weights":1}]}"#).unwrap(),
             ["items[1].weights"]
         );
+
         assert_eq!(
             refusal(r#"{"items":[{"weights":1}]}"#).0,
             "items[0].weights"

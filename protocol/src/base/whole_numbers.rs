@@ -1,9 +1,11 @@
-//! Whole numbers that are written with a point or an exponent, as Python writes the result of a division.
+//! Whole numbers that are written with a point or an exponent, as Python writes the result of a
+//! division.
 
 /// Beyond this, a float no longer tells neighbouring whole numbers apart.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 
-/// The plain digits of a whole number such as `1500.0` or `1.5e3`. `None` for any other text, plain digits included.
+/// The plain digits of a whole number such as `1500.0` or `1.5e3`. `None` for any other text, plain
+/// digits included.
 #[must_use]
 pub fn plain(text: &str) -> Option<String> {
     let number: f64 = text
@@ -20,8 +22,8 @@ pub fn parse<T: std::str::FromStr>(text: &str) -> Option<T> {
     text.parse().ok().or_else(|| plain(text)?.parse().ok())
 }
 
-/// The JSON text with the number that caused `error` in plain digits, if it is such a whole number. Other numbers keep
-/// their spelling, since they may belong to a document that is passed on.
+/// The JSON text with the number that caused `error` in plain digits, if it is such a whole number.
+/// Other numbers keep their spelling, since they may belong to a document that is passed on.
 pub(super) fn respelt(json: &str, error: &serde_json::Error) -> Option<String> {
     let line: usize = json
         .split_inclusive('\n')
@@ -64,12 +66,14 @@ mod tests {
             delay_ms: Option<i64>,
             seqs: Vec<u32>,
         }
+
         let read: Request =
             read_object("{\"input\":[\"é\",1.0],\n\"delay_ms\": 1.5e3,\"seqs\":[1.0,2]}").unwrap();
         assert_eq!(
             (read.input.as_str(), read.delay_ms, read.seqs),
             ("[\"é\",1.0]", Some(1500), vec![1, 2])
         );
+
         let refusal =
             read_object::<Request>(r#"{"input":1,"delay_ms":1.5,"seqs":[]}"#).unwrap_err();
         assert_eq!(refusal.sentence(), "`delay_ms`: expected a whole number");

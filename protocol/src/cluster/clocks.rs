@@ -1,14 +1,16 @@
 //! Cluster time: the median of the nodes' clocks.
 //!
-//! Several nodes evaluate the same deadlines, leases and expiries, and ids sort by time, so the nodes need one time
-//! that a single wrong clock cannot move. Each records its offset from the database's clock every two seconds, and
-//! corrects itself when it is between `TOLERATED_MS` and `CORRECTED_MS_MAX` off the median. The database's clock is
-//! only the reference point: it may be the wrong one, and it changes with a failover.
+//! Several nodes evaluate the same deadlines, leases and expiries, and ids sort by time, so the
+//! nodes need one time that a single wrong clock cannot move. Each records its offset from the
+//! database's clock every two seconds, and corrects itself when it is between `TOLERATED_MS` and
+//! `CORRECTED_MS_MAX` off the median. The database's clock is only the reference point: it may be
+//! the wrong one, and it changes with a failover.
 
-/// Skew left uncorrected, in milliseconds: it is unnoticeable, and frequent corrections would keep stepping the clock
-/// back.
+/// Skew left uncorrected, in milliseconds: it is unnoticeable, and frequent corrections would keep
+/// stepping the clock back.
 const TOLERATED_MS: i64 = 50;
-/// Largest skew that is corrected, in milliseconds. More is a drill or a mistake, and is only reported.
+/// Largest skew that is corrected, in milliseconds. More is a drill or a mistake, and is only
+/// reported.
 const CORRECTED_MS_MAX: i64 = 50_000;
 
 /// The clock offsets known to a node.
@@ -70,11 +72,13 @@ mod tests {
             sorted.sort_unstable();
             assert_eq!([shown(0), shown(1), shown(2)], [sorted[1]; 3], "{clocks:?}");
         }
+
         // Two nodes go by the earlier clock, and a lone node by its own.
         assert_eq!(of(5_000, &[0]).correction(0), -5_000);
         assert_eq!(of(0, &[5_000]).correction(0), 0);
         assert_eq!(of(5_000, &[]).correction(0), 0);
         assert_eq!(Clocks::default().correction(3), 3, "nobody was asked");
+
         // Moved on purpose, or not to be believed.
         assert_eq!(of(3_600_000, &[0, 0]).correction(0), 0);
     }

@@ -5,7 +5,8 @@
 //! item: bytes of the message (4, big endian) · message
 //! ```
 //!
-//! The format is the same on every transport. Input is untrusted: every length is checked before use.
+//! The format is the same on every transport. Input is untrusted: every length is checked before
+//! use.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,8 @@ use smol_str::SmolStr;
 use super::reachability::{Sighting, fit_in_header};
 use crate::base::node_key::{NodeKey, is_name};
 
-/// Adjacent versions are compatible: a newer one only adds fields and messages, which an older one skips.
+/// Adjacent versions are compatible: a newer one only adds fields and messages, which an older one
+/// skips.
 pub const PROTOCOL_VERSION: u16 = 1;
 /// The oldest version this one still understands.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
@@ -76,8 +78,8 @@ pub struct Header {
     /// The sender's reachability report, if included.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
-    /// The direct connection on which the sender receives from the receiver, or 0. Traffic that does not arrive there
-    /// takes another route.
+    /// The direct connection on which the sender receives from the receiver, or 0. Traffic that
+    /// does not arrive there takes another route.
     #[serde(default)]
     pub hears: u64,
 }
@@ -103,10 +105,12 @@ impl Frame {
         if form != FORM {
             return Err(Malformed("unknown form"));
         }
+
         let end = 3 + usize::from(u16::from_be_bytes([high, low]));
         if end > FRAME_OVERHEAD_BYTES_MAX {
             return Err(Malformed("the header is too long"));
         }
+
         let header = bytes
             .get(3..end)
             .ok_or(Malformed("the header is truncated"))?;
@@ -119,12 +123,14 @@ impl Frame {
         if names.into_iter().flatten().any(|name| !is_name(name)) {
             return Err(Malformed("name"));
         }
+
         let mut addresses = header.others.iter().chain(&header.address);
         if header.others.len() > OTHERS_MAX
             || addresses.any(|address| address.len() > ADDRESS_BYTES_MAX)
         {
             return Err(Malformed("address"));
         }
+
         if header
             .sightings
             .as_ref()
@@ -132,6 +138,7 @@ impl Frame {
         {
             return Err(Malformed("sightings"));
         }
+
         Ok(Self {
             header,
             items: Items::new(bytes.slice(end..))?,
@@ -148,6 +155,7 @@ impl Frame {
         if head.len() > HEADER_BYTES_MAX {
             return Err(Malformed("the header is too long"));
         }
+
         let mut bytes = BytesMut::with_capacity(3 + head.len() + items.len());
         bytes.put_u8(FORM);
         bytes.put_u16(length);
@@ -174,10 +182,12 @@ impl Items {
                 .get(length..)
                 .ok_or(Malformed("a message is truncated"))?;
         }
+
         Ok(Self(bytes))
     }
 
-    /// Appends a message. One too long for the length prefix is dropped; the configured limits are far lower.
+    /// Appends a message. One too long for the length prefix is dropped; the configured limits are
+    /// far lower.
     pub fn append(items: &mut BytesMut, message: &[u8]) {
         if let Ok(length) = u32::try_from(message.len()) {
             items.put_u32(length);
@@ -266,6 +276,7 @@ mod tests {
             from: NodeKey,
             colour: &'static str,
         }
+
         let newer = Newer {
             version: 9,
             cluster: "c",
@@ -275,6 +286,7 @@ mod tests {
         let head = rmp_serde::to_vec_named(&newer).unwrap();
         let mut bytes = vec![FORM, 0, u8::try_from(head.len()).unwrap()];
         bytes.extend(head);
+
         let frame = Frame::decode(&bytes.into()).unwrap();
         assert_eq!(
             (frame.header.version, frame.header.number, frame.header.to),

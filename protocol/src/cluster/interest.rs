@@ -1,5 +1,5 @@
-//! Topic subscriptions between nodes: those this node announced, which peers acknowledged them, and those the peers
-//! announced. A publication is sent only to nodes with subscribers.
+//! Topic subscriptions between nodes: those this node announced, which peers acknowledged them, and
+//! those the peers announced. A publication is sent only to nodes with subscribers.
 
 mod wildcard;
 
@@ -40,8 +40,8 @@ struct Peer {
     /// Unacknowledged announcements, by token.
     told: BTreeMap<u64, Vec<SmolStr>>,
     suspect: bool,
-    /// Whether the peer has said that it knows the wildcard, since it last fell behind. Older versions take the
-    /// wildcard for a plain topic.
+    /// Whether the peer has said that it knows the wildcard, since it last fell behind. Older
+    /// versions take the wildcard for a plain topic.
     knows_wildcard: bool,
 }
 
@@ -49,12 +49,14 @@ struct Peer {
 pub type ToSend = Vec<(NodeKey, Interest)>;
 
 impl Interests {
-    /// Adds a local subscriber. Returns the announcements to send, and whether all peers already acknowledged.
+    /// Adds a local subscriber. Returns the announcements to send, and whether all peers already
+    /// acknowledged.
     pub fn want(&mut self, topic: &SmolStr) -> (ToSend, bool) {
         if let Some(mine) = self.mine.get_mut(topic) {
             mine.subscribers += 1;
             return (Vec::new(), mine.unconfirmed.is_empty());
         }
+
         let mut send = self.count_join(topic);
         if self.defer(topic) {
             self.mine.insert(
@@ -66,6 +68,7 @@ impl Interests {
             );
             return (send, true);
         }
+
         let (announcements, confirmed) = self.announce(topic);
         send.extend(announcements);
         (send, confirmed)
@@ -88,12 +91,14 @@ impl Interests {
                 unwanted: Vec::new(),
             };
             send.push((key.clone(), interest));
+
             // Do not wait for a suspect peer: while silent, it publishes nothing either.
             if !peer.suspect {
                 peer.told.insert(self.tokens, vec![topic.clone()]);
                 mine.unconfirmed.insert(key.clone());
             }
         }
+
         let confirmed = mine.unconfirmed.is_empty();
         self.mine.insert(topic.clone(), mine);
         (send, confirmed)
@@ -104,10 +109,12 @@ impl Interests {
         let Some(mine) = self.mine.get_mut(topic) else {
             return (Vec::new(), false);
         };
+
         mine.subscribers -= 1;
         if mine.subscribers > 0 {
             return (Vec::new(), false);
         }
+
         self.mine.remove(topic);
         let send = if self.defer(topic) {
             Vec::new()
@@ -129,6 +136,7 @@ impl Interests {
             wanted,
             unwanted,
         };
+
         self.peers
             .keys()
             .map(|key| (key.clone(), interest.clone()))
@@ -143,6 +151,7 @@ impl Interests {
             .into_values()
             .flatten()
             .collect();
+
         let topics: Vec<SmolStr> = self.mine.keys().cloned().collect();
         let mut messages: Vec<Interest> = topics
             .chunks(TOPICS_PER_MESSAGE)
@@ -153,6 +162,7 @@ impl Interests {
                 unwanted: Vec::new(),
             })
             .collect();
+
         if messages.is_empty() {
             messages.push(Interest {
                 token: 0,
@@ -161,6 +171,7 @@ impl Interests {
                 unwanted: Vec::new(),
             });
         }
+
         messages[0].whole = true;
         if !unconfirmed.is_empty() {
             self.tokens += 1;
@@ -169,6 +180,7 @@ impl Interests {
                 last.token = self.tokens;
             }
         }
+
         messages
     }
 
@@ -197,6 +209,7 @@ impl Interests {
                 told.push((key.clone(), topics));
             }
         }
+
         told.into_iter()
             .flat_map(|(key, topics)| self.confirm(&key, topics.into_iter()))
             .collect()
@@ -210,6 +223,7 @@ impl Interests {
         let Some(mut topics) = peer.told.remove(&token) else {
             return Vec::new();
         };
+
         peer.knows_wildcard = knows_wildcard;
         topics.retain(|topic| {
             self.mine
@@ -232,12 +246,15 @@ impl Interests {
                 .cloned()
                 .collect()
         };
+
         for topic in &gone {
             self.unwant(topic, key);
         }
+
         let Some(peer) = self.peers.get_mut(key) else {
             return false;
         };
+
         for topic in &interest.wanted {
             if peer.topics.len() >= TOPICS_PER_PEER_MAX {
                 return false;
@@ -249,6 +266,7 @@ impl Interests {
                     .push(key.clone());
             }
         }
+
         true
     }
 
@@ -301,16 +319,19 @@ mod tests {
         let b = node("b");
         let mut table = Interests::default();
         assert!(table.want(&"alone".into()).1, "nobody else");
+
         for key in [&a, &b] {
             let told = table.tell_all(key);
             assert_eq!((told.len(), told[0].whole, told[0].token), (1, true, 0));
         }
+
         let (send, confirmed) = table.want(&"t".into());
         assert_eq!((send.len(), confirmed), (2, false));
         assert!(
             !table.want(&"t".into()).1,
             "the second subscriber waits too"
         );
+
         let token_of = |key: &NodeKey| send.iter().find(|(to, _)| to == key).unwrap().1.token;
         assert_eq!(table.noted(&a, token_of(&a), true), Vec::<SmolStr>::new());
         assert_eq!(
@@ -318,11 +339,13 @@ mod tests {
             Vec::<SmolStr>::new(),
             "another's token"
         );
+
         assert_eq!(table.noted(&b, token_of(&b), true), ["t"]);
         assert!(table.want(&"t".into()).1);
         for _ in 0..2 {
             assert_eq!(table.release("t"), (Vec::new(), false));
         }
+
         let (send, was_last) = table.release("t");
         assert_eq!((send.len(), was_last), (2, true));
     }
@@ -367,6 +390,7 @@ mod tests {
             wanted: wanted.iter().copied().map(SmolStr::from).collect(),
             unwanted: unwanted.iter().copied().map(SmolStr::from).collect(),
         };
+
         let mut table = Interests::default();
         assert!(table.note(&a, &interest(true, &["t", "u"], &[])));
         assert!(table.note(&b, &interest(false, &["t", "t"], &[])));

@@ -1,7 +1,8 @@
 //! Cluster membership and failure detection.
 //!
-//! A node is up once a frame arrives from it, suspect after some silence, and down after more or when it says goodbye.
-//! A restarted node has a higher incarnation: it replaces the old process at once, whose frames are then ignored.
+//! A node is up once a frame arrives from it, suspect after some silence, and down after more or
+//! when it says goodbye. A restarted node has a higher incarnation: it replaces the old process at
+//! once, whose frames are then ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +12,8 @@ use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
 use super::{Member, Members};
 use crate::base::node_key::NodeKey;
 
-/// How long after a process goes down older incarnations of its name are rejected. Afterwards one is admitted, assuming
-/// that its machine's clock was set back.
+/// How long after a process goes down older incarnations of its name are rejected. Afterwards one
+/// is admitted, assuming that its machine's clock was set back.
 const OLDER_REFUSED_FOR_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
@@ -96,8 +97,8 @@ pub struct PeerRecord {
     pub absent_since_ms: Option<u64>,
 }
 
-/// Silence after which a node that refuses connections is down, in milliseconds; longer with rarer heartbeats. This
-/// detects a killed process early. A paused or partitioned one refuses nothing.
+/// Silence after which a node that refuses connections is down, in milliseconds; longer with rarer
+/// heartbeats. This detects a killed process early. A paused or partitioned one refuses nothing.
 const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
 /// Allowance for a late heartbeat in that timeout.
 const HEARTBEAT_LATE_MS: u64 = 500;
@@ -149,11 +150,13 @@ impl Membership {
         if *key == self.me {
             return Err(Refusal::Oneself);
         }
+
         if key.name == self.me.name {
             return Err(Refusal::OurName {
                 name: key.name.clone(),
             });
         }
+
         let Some(known) = self.known.get(&key.name) else {
             let is_full =
                 self.known.len() >= self.peers_max && self.known.values().all(PeerRecord::is_up);
@@ -165,6 +168,7 @@ impl Membership {
                 Ok(())
             };
         };
+
         let is_past =
             !known.is_up() && now_ms >= known.heard_at_ms.saturating_add(OLDER_REFUSED_FOR_MS);
         if key.incarnation < known.key.incarnation && !is_past {
@@ -173,6 +177,7 @@ impl Membership {
                 known: known.key.incarnation,
             });
         }
+
         Ok(())
     }
 
@@ -188,12 +193,14 @@ impl Membership {
             sightings,
         } = heard;
         self.admits(key, now_ms)?;
+
         let mut changes = Vec::new();
         let liveness = if *goodbye {
             Liveness::Left
         } else {
             Liveness::Up
         };
+
         let known = PeerRecord {
             key: key.clone(),
             liveness,
@@ -208,9 +215,11 @@ impl Membership {
                 // Late frames must not revive a node that has left.
                 return Ok(changes);
             }
+
             if before.is_up() && (!is_same || *goodbye) {
                 changes.push(Change::Down(before.key.clone()));
             }
+
             let was_up = is_same && before.is_up();
             if !(*goodbye || was_up) {
                 changes.push(Change::Up(key.clone()));
@@ -221,6 +230,7 @@ impl Membership {
                 changes.push(Change::Up(key.clone()));
             }
         }
+
         let stands = |known: &PeerRecord| (known.liveness, known.draining);
         let before = self.known.get(&key.name);
         self.has_changed |=
@@ -235,6 +245,7 @@ impl Membership {
             self.sights
                 .note(key, sightings, up.chain([&self.me]), now_ms);
         }
+
         if *goodbye {
             self.sights.forget(&key.name);
         }
@@ -264,7 +275,8 @@ impl Membership {
         fit_in_header(&sightings).then_some(sightings)
     }
 
-    /// Recomputes which nodes everyone reaches. Call periodically: the result depends on elapsed time.
+    /// Recomputes which nodes everyone reaches. Call periodically: the result depends on elapsed
+    /// time.
     pub fn update_reachability(&mut self, now_ms: u64) {
         let seen = |fits: fn(&PeerRecord) -> bool| -> Vec<LastContact<'_>> {
             let known = self.known.values().filter(|known| fits(known));
@@ -279,6 +291,7 @@ impl Membership {
                 )
                 .collect()
         };
+
         let silent = seen(|known| known.liveness == Liveness::Silent);
         let central = self
             .sights
@@ -311,6 +324,7 @@ impl Membership {
             self.has_changed = true;
             return Some(Change::Down(known.key.clone()));
         }
+
         let liveness = if silent_ms >= self.timing.suspect_after_ms {
             Liveness::Suspect
         } else {
@@ -321,15 +335,16 @@ impl Membership {
         None
     }
 
-    /// Records a refused connection. The node is declared down unless it is heard over another route.
+    /// Records a refused connection. The node is declared down unless it is heard over another
+    /// route.
     pub fn refused(&mut self, name: &str) {
         if let Some(known) = self.known.get_mut(name) {
             known.is_refused = true;
         }
     }
 
-    /// The transport cannot reach this process. Counts as [`Self::refused`] only if it lasts from one heartbeat to the
-    /// next, since it may be reconnecting.
+    /// The transport cannot reach this process. Counts as [`Self::refused`] only if it lasts from
+    /// one heartbeat to the next, since it may be reconnecting.
     pub fn absent(&mut self, key: &NodeKey, now_ms: u64) {
         let heartbeat_ms = self.timing.heartbeat_ms;
         if let Some(known) = self
@@ -364,8 +379,8 @@ impl Membership {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// The live nodes, and whether this one is isolated: it expects peers and hears none. Peers that said goodbye are
-    /// not expected.
+    /// The live nodes, and whether this one is isolated: it expects peers and hears none. Peers
+    /// that said goodbye are not expected.
     #[must_use]
     pub fn members(&self) -> Members {
         let me = Member {
@@ -374,6 +389,7 @@ impl Membership {
             suspect: false,
             central: self.central.contains(&self.me.name),
         };
+
         let up = self
             .known
             .values()
@@ -384,12 +400,14 @@ impl Membership {
                 suspect: known.liveness == Liveness::Suspect,
                 central: self.central.contains(&known.key.name),
             });
+
         let mut nodes: Vec<Member> = up.chain([me]).collect();
         nodes.sort_by(|a, b| a.key.name.cmp(&b.key.name));
         let is_heard = self
             .known
             .values()
             .any(|known| known.liveness == Liveness::Up);
+
         let is_awaited = self.unanswered > 0
             || self
                 .known
@@ -411,6 +429,7 @@ impl Membership {
         if self.known.len() < self.peers_max {
             return;
         }
+
         let gone = self
             .known
             .values()
@@ -472,6 +491,7 @@ mod tests {
         assert!(members.members().nodes[1].suspect && members.members().isolated);
         assert_eq!(members.tick("b", 6_000), Some(down("b", 1)));
         assert_eq!(members.tick("b", 7_000), None);
+
         let view = members.members();
         assert_eq!((view.nodes.len(), view.isolated), (1, true));
         assert_eq!(members.heard(&from("b", 1), 8_000), Ok(vec![up("b", 1)]));
@@ -494,10 +514,12 @@ mod tests {
             noticed += u32::from(changed);
             known = now;
         };
+
         for at_ms in 0..100 {
             members.heard(&from("b", 1), at_ms).unwrap();
             look(&mut members, "a word");
         }
+
         members
             .heard(
                 &LivenessReport {
@@ -507,6 +529,7 @@ mod tests {
                 100,
             )
             .unwrap();
+
         look(&mut members, "draining");
         for (at_ms, what) in [
             (200, "a moment"),
@@ -516,6 +539,7 @@ mod tests {
             members.tick("b", at_ms);
             look(&mut members, what);
         }
+
         members.heard(&from("b", 2), 7_000).unwrap();
         look(&mut members, "another process");
         members
@@ -527,6 +551,7 @@ mod tests {
                 7_001,
             )
             .unwrap();
+
         look(&mut members, "a goodbye");
         members.set_unanswered(1);
         look(&mut members, "an address where nobody answers");
@@ -543,6 +568,7 @@ mod tests {
             members.heard(&from("b", 6), 1),
             Ok(vec![down("b", 5), up("b", 6)])
         );
+
         let refused = members.heard(&from("b", 5), 2);
         assert_eq!(
             refused,
@@ -551,6 +577,7 @@ mod tests {
                 known: 6
             })
         );
+
         members.tick("b", 5_001);
         assert!(members.heard(&from("b", 5), 5_002).is_err());
         assert_eq!(
@@ -569,6 +596,7 @@ mod tests {
         };
         assert_eq!(members.heard(&draining, 1), Ok(vec![]));
         assert!(members.members().nodes[1].draining);
+
         let goodbye = LivenessReport {
             goodbye: true,
             ..from("b", 1)
@@ -579,6 +607,7 @@ mod tests {
             Ok(vec![]),
             "late words do not bring it back"
         );
+
         assert_eq!(members.members().nodes.len(), 1);
         assert!(!members.members().isolated);
         assert_eq!(members.heard(&from("b", 2), 4), Ok(vec![up("b", 2)]));
@@ -602,9 +631,11 @@ mod tests {
             members.heard(&from("a", 11), 0),
             Err(Refusal::OurName { .. })
         ));
+
         for name in ["b", "c", "d"] {
             members.heard(&from(name, 1), 0).unwrap();
         }
+
         assert_eq!(
             members.heard(&from("e", 1), 1),
             Err(Refusal::Full { most: 3 })
@@ -626,6 +657,7 @@ mod tests {
             ),
             ..from(name, 1)
         };
+
         let central = |members: &Membership| -> Vec<SmolStr> {
             members
                 .members()
@@ -635,9 +667,11 @@ mod tests {
                 .map(|node| node.key.name)
                 .collect()
         };
+
         members.heard(&from("b", 1), 0).unwrap();
         members.heard(&from("c", 1), 0).unwrap();
         assert_eq!(central(&members), ["a", "b", "c"]);
+
         // From now on c is not heard here, but by b.
         for at_ms in (1_000..=6_000).step_by(1_000) {
             members
@@ -645,6 +679,7 @@ mod tests {
                 .unwrap();
             members.tick("c", at_ms);
         }
+
         assert_eq!(members.members().nodes.len(), 2);
         assert_eq!(central(&members), ["b"]);
         members.heard(&from("c", 1), 7_000).unwrap();
@@ -665,6 +700,7 @@ mod tests {
             TIMING,
             8,
         );
+
         let key = NodeKey {
             name: "b".into(),
             incarnation: 1,
@@ -675,12 +711,15 @@ mod tests {
             goodbye: false,
             sightings: None,
         };
+
         members.heard(&heard, 0).unwrap();
         members.refused("b");
         assert_eq!(members.tick("b", 1_499), None);
+
         // By another way.
         members.heard(&heard, 1_499).unwrap();
         assert_eq!(members.tick("b", 4_000), None);
+
         // The absence of another process of the same name says nothing about this process.
         let other = NodeKey {
             incarnation: 2,
@@ -689,6 +728,7 @@ mod tests {
         members.absent(&other, 3_000);
         members.absent(&other, 4_000);
         assert_eq!(members.tick("b", 4_000), None);
+
         // The node may be about to connect again.
         members.absent(&key, 3_800);
         assert_eq!(members.tick("b", 4_000), None);
@@ -713,6 +753,7 @@ mod tests {
             members.refused("b");
             assert_eq!(members.tick("b", beat * 5_000 + 4_999), None);
         }
+
         assert_eq!(members.tick("b", 15_500), Some(down("b", 1)));
     }
 }

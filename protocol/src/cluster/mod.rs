@@ -1,7 +1,8 @@
 //! The protocol between the nodes of a cluster.
 //!
-//! Each pair of live processes shares a *session*: messages arrive once and in order over any transport, or both sides
-//! learn that some may be lost. Everything built on sessions resynchronises after such a reset.
+//! Each pair of live processes shares a *session*: messages arrive once and in order over any
+//! transport, or both sides learn that some may be lost. Everything built on sessions
+//! resynchronises after such a reset.
 //!
 //! # Layout
 //! * [`frame`], [`session`]: the frame format and reliable delivery
@@ -54,13 +55,13 @@ pub struct Member {
 pub struct Members {
     /// Includes this node. Sorted by name.
     pub nodes: Vec<Member>,
-    /// Whether this node has configured peers but hears none. It then claims nothing new, since the others may have
-    /// taken it over.
+    /// Whether this node has configured peers but hears none. It then claims nothing new, since the
+    /// others may have taken it over.
     pub isolated: bool,
 }
 
-/// A message between nodes, as MessagePack with field names. Messages are length-prefixed, so an older node can skip
-/// unknown fields and unknown messages.
+/// A message between nodes, as MessagePack with field names. Messages are length-prefixed, so an
+/// older node can skip unknown fields and unknown messages.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
     /// Changes to the sender's topic subscriptions.
@@ -170,6 +171,7 @@ mod tests {
             Message::decode(&message.encode().unwrap()).unwrap(),
             message
         );
+
         let notice = Message::Notice(Notice::BlocksChanged {
             agents: [AgentId::from_bytes([1; 16]), AgentId::from_bytes([2; 16])],
         });
@@ -188,6 +190,7 @@ mod tests {
             more: "x",
         })
         .unwrap();
+
         assert_eq!(
             Message::decode(&known).unwrap(),
             Message::InterestNoted {
@@ -195,6 +198,7 @@ mod tests {
                 knows_wildcard: false
             }
         );
+
         assert!(
             Message::decode(&rmp_serde::to_vec_named(&Newer::Unheard { of: 1 }).unwrap()).is_err()
         );
@@ -210,6 +214,7 @@ mod tests {
                 payload: &'static [u8],
             },
         }
+
         for payload in [&b"{"[..], b"", b"1 2", b"\xff"] {
             let bytes = rmp_serde::to_vec_named(&Broken::Publish {
                 topic: "t",

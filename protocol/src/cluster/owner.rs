@@ -1,6 +1,6 @@
-//! Assigns task streams and hosted agents to nodes by rendezvous hashing: the live node with the highest score is the
-//! owner. When a node joins or leaves, only its own share moves. Nodes need not agree: if two claim ownership, the
-//! store's epochs fence one off.
+//! Assigns task streams and hosted agents to nodes by rendezvous hashing: the live node with the
+//! highest score is the owner. When a node joins or leaves, only its own share moves. Nodes need
+//! not agree: if two claim ownership, the store's epochs fence one off.
 
 use super::Member;
 use super::hash::hash;
@@ -8,14 +8,15 @@ use crate::base::ids::TaskId;
 use crate::base::node_key::NodeKey;
 use crate::hosted::names::Key;
 
-/// The owner of a task's stream. Prefers nodes that everyone reaches, then partly reachable ones, then draining ones.
+/// The owner of a task's stream. Prefers nodes that everyone reaches, then partly reachable ones,
+/// then draining ones.
 #[must_use]
 pub fn owner_of(task: TaskId, nodes: &[Member]) -> Option<&NodeKey> {
     owner(task.as_bytes(), nodes)
 }
 
-/// Like [`owner_of`] for a stream that may have been moved to its producer's node, which is named as [`NodeKey`] displays it.
-/// That process owns it for as long as it could own any.
+/// Like [`owner_of`] for a stream that may have been moved to its producer's node, which is named
+/// as [`NodeKey`] displays it. That process owns it for as long as it could own any.
 #[must_use]
 pub fn owner_with_producer<'a>(
     task: TaskId,
@@ -47,8 +48,8 @@ fn candidates(nodes: &[Member]) -> impl Iterator<Item = &NodeKey> {
         .map(|member| &member.key)
 }
 
-/// Must never change, because nodes of two versions run side by side. Uses the node's name, not its incarnation, so a
-/// restarted node gets its streams back.
+/// Must never change, because nodes of two versions run side by side. Uses the node's name, not its
+/// incarnation, so a restarted node gets its streams back.
 fn score(name: &str, what: &[u8]) -> u64 {
     hash(name.bytes().chain([0xff]).chain(what.iter().copied()))
 }
@@ -93,6 +94,7 @@ mod tests {
             let next = owner_of(task(n), &without).unwrap();
             assert!(owner.name == "muster-3" || owner == next);
         }
+
         assert!(
             counts.values().all(|count| (1_700..2_300).contains(count)),
             "{counts:?}"

@@ -1,5 +1,5 @@
-//! Long-poll requests forwarded to the node that holds their session. Responses are matched by request number; the
-//! session's node authorises the request.
+//! Long-poll requests forwarded to the node that holds their session. Responses are matched by
+//! request number; the session's node authorises the request.
 
 use serde::{Deserialize, Serialize};
 
@@ -91,6 +91,7 @@ mod tests {
                 request,
             })
         };
+
         for what in [
             asked(Request::Poll),
             asked(Request::Post {

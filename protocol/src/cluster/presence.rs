@@ -1,17 +1,19 @@
 //! Presence replication between nodes, as a pure state machine.
 //!
-//! Each node is the only writer of its own connections' entries. Every change increments the version of its [`State`],
-//! so incarnation and version identify a state, and merging keeps the later one. A peer's replica is always a complete
-//! earlier state of the writer:
+//! Each node is the only writer of its own connections' entries. Every change increments the
+//! version of its [`State`], so incarnation and version identify a state, and merging keeps the
+//! later one. A peer's replica is always a complete earlier state of the writer:
 //!
-//! * Changes are pushed to all peers as runs between two versions. A replica applies those that continue its version,
-//!   drops duplicates and requests missing ones.
-//! * The writer responds from a bounded history. If that is too short or the response would be larger, it sends the
-//!   full state in pieces, which are assembled separately and applied atomically.
-//! * Digests (version and content hash), sent every second and after possible message loss, reveal gaps and divergence.
+//! * Changes are pushed to all peers as runs between two versions. A replica applies those that
+//!   continue its version, drops duplicates and requests missing ones.
+//! * The writer responds from a bounded history. If that is too short or the response would be
+//!   larger, it sends the full state in pieces, which are assembled separately and applied
+//!   atomically.
+//! * Digests (version and content hash), sent every second and after possible message loss, reveal
+//!   gaps and divergence.
 //!
-//! The transport keeps order and reports loss ([`Replicas::reset`]), but correctness does not depend on that: lost,
-//! repeated or late messages only cost time.
+//! The transport keeps order and reports loss ([`Replicas::reset`]), but correctness does not
+//! depend on that: lost, repeated or late messages only cost time.
 
 mod channels;
 mod own;
@@ -35,8 +37,8 @@ use crate::base::json::{Json, as_bytes};
 use crate::base::node_key::NodeKey;
 use crate::limits::Limits;
 
-/// A presence message between nodes. Versions refer to the sender's entries, except in requests, where they refer to
-/// the receiver's.
+/// A presence message between nodes. Versions refer to the sender's entries, except in requests,
+/// where they refer to the receiver's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
     /// A run of consecutive changes.
@@ -275,7 +277,8 @@ impl Replicas {
         }
     }
 
-    /// Sets whether this node wants a channel's remote entries. The entries of other topics arrive in any case.
+    /// Sets whether this node wants a channel's remote entries. The entries of other topics arrive
+    /// in any case.
     pub fn watch(&mut self, topic: &SmolStr, is_watching: bool) {
         if self.is_recording() && is_channel(topic) {
             self.channels.watch(topic, is_watching);
@@ -318,7 +321,8 @@ impl Replicas {
             || (self.own.has_news() && !self.peers.is_empty())
     }
 
-    /// The least time between two pushes. Each is a message to every peer, so a larger cluster gathers more changes.
+    /// The least time between two pushes. Each is a message to every peer, so a larger cluster
+    /// gathers more changes.
     #[must_use]
     pub fn push_interval_ms(&self) -> u64 {
         const PER_PEER_MS: u64 = 6;
@@ -332,6 +336,7 @@ impl Replicas {
         self.channels.summarize(&mut self.own);
         let mut messages = self.own.news(&self.bounds, !self.peers.is_empty());
         messages.extend(self.tells.drain(..).map(Message::Tell));
+
         for peer in self.peers.values() {
             out.messages.extend(
                 messages
@@ -339,6 +344,7 @@ impl Replicas {
                     .map(|message| (peer.node().clone(), message.clone())),
             );
         }
+
         self.channels.push(out);
     }
 
@@ -367,15 +373,18 @@ impl Replicas {
                     // Skip the backlog: the new peer will request the current state.
                     self.own.news(&self.bounds, false);
                 }
+
                 let taken = |origin: &u16| self.peers.values().any(|peer| peer.origin() == *origin);
                 let Some(origin) = (1..=u16::MAX).find(|origin| !taken(origin)) else {
                     return;
                 };
+
                 self.peers
                     .insert(node.name.clone(), Replica::new(node.clone(), origin));
                 self.channels.up(node, origin);
             }
         }
+
         self.reset(node, out);
     }
 
@@ -395,8 +404,8 @@ impl Replicas {
         }
     }
 
-    /// Resynchronises after possible message loss. Both sends this node's digest and asks for the peer's, because
-    /// either may arrive before the other side is ready.
+    /// Resynchronises after possible message loss. Both sends this node's digest and asks for the
+    /// peer's, because either may arrive before the other side is ready.
     pub fn reset(&mut self, node: &NodeKey, out: &mut Outcome) {
         if let Some(peer) = self
             .peers
@@ -418,12 +427,14 @@ impl Replicas {
         else {
             return;
         };
+
         if let Message::Channels(run) = message {
             return match wire::unwrap(&run) {
                 Ok(message) => self.channels.receive(from, message, peer.state(), out),
                 Err(wire::Malformed) => out.counts.malformed += 1,
             };
         }
+
         if matches!(
             message,
             Message::Digest {
@@ -433,6 +444,7 @@ impl Replicas {
         ) {
             self.channels.note_older(from, &mut self.own);
         }
+
         let earlier = out.changes.len();
         handle(message, &mut self.own, peer, &self.bounds, out);
         for summary in out

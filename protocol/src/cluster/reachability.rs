@@ -1,5 +1,6 @@
-//! Detects partial partitions from the nodes' reports of which peers they hear. If two nodes lose their link but both
-//! reach a third, ownership goes to the third instead of flapping between the two.
+//! Detects partial partitions from the nodes' reports of which peers they hear. If two nodes lose
+//! their link but both reach a third, ownership goes to the third instead of flapping between the
+//! two.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +9,9 @@ use smol_str::SmolStr;
 
 use crate::base::node_key::NodeKey;
 
-/// In heartbeats: how much more recently a peer must have heard a node for it to count as alive, and how long a node
-/// must be missed for its link to count as cut. Exceeds the lag between two nodes detecting the same failure.
+/// In heartbeats: how much more recently a peer must have heard a node for it to count as alive,
+/// and how long a node must be missed for its link to count as cut. Exceeds the lag between two
+/// nodes detecting the same failure.
 const DIFFERENCE_HEARTBEATS: u64 = 2;
 /// Heartbeats for which a node's last report is valid.
 const KEPT_HEARTBEATS: u64 = 5;
@@ -92,6 +94,7 @@ impl Reachability {
                 (key, now_ms.saturating_sub(*silent_ms))
             })
             .collect();
+
         let missed = up.filter(|node| *node != by && !told.heard.contains_key(node));
         told.missed = missed
             .map(|node| {
@@ -108,8 +111,8 @@ impl Reachability {
         self.told.remove(by);
     }
 
-    /// Names of the nodes, among `up` and this one, that every live node hears. `silent` lists those that this node no
-    /// longer hears.
+    /// Names of the nodes, among `up` and this one, that every live node hears. `silent` lists
+    /// those that this node no longer hears.
     #[must_use]
     pub fn central(
         &self,
@@ -118,7 +121,8 @@ impl Reachability {
         silent: &[LastContact<'_>],
         now_ms: u64,
     ) -> BTreeSet<SmolStr> {
-        // A cluster of this size sends no reports, and those from while it was smaller miss the nodes that came later.
+        // A cluster of this size sends no reports, and those from while it was smaller miss the
+        // nodes that came later.
         if !names_fit(up.iter().map(|node| &node.key.name)) {
             return up
                 .iter()
@@ -127,6 +131,7 @@ impl Reachability {
                 .map(|key| key.name.clone())
                 .collect();
         }
+
         let difference_ms = DIFFERENCE_HEARTBEATS * self.heartbeat_ms;
         let hears = |by: &NodeKey, node: LastContact<'_>| {
             let heard_at_ms = self
@@ -139,6 +144,7 @@ impl Reachability {
             .copied()
             .filter(|node| up.iter().any(|by| hears(by.key, *node)))
             .collect();
+
         let misses = |by: &NodeKey, node: LastContact<'_>| {
             let since_ms = self
                 .told_by(by, now_ms)
@@ -148,11 +154,13 @@ impl Reachability {
                 now_ms >= since_ms + difference_ms && node.heard_at_ms > *since_ms
             })
         };
+
         let myself = LastContact {
             key: me,
             heard_at_ms: now_ms,
         };
         let all = || up.iter().copied().chain([myself]);
+
         // Usually no node misses any, and no pair has to be looked at.
         let reporting = all().filter(|by| {
             self.told_by(by.key, now_ms)
@@ -164,6 +172,7 @@ impl Reachability {
                 cut_off.extend([by.key, node.key]);
             }
         }
+
         let is_central = |node: LastContact<'_>| {
             !cut_off.contains(node.key)
                 && alive_elsewhere
@@ -207,6 +216,7 @@ mod tests {
                 heard_at_ms: *heard_at_ms,
             })
             .collect();
+
         let (up, silent) = seen.split_at(up.len());
         sights
             .central(&key("a"), up, silent, now_ms)
@@ -249,10 +259,12 @@ mod tests {
             &["a", "b"],
             15_000,
         );
+
         assert_eq!(
             central(&sights, &[("b", 15_000)], &[("c", 10_000)], 15_000),
             ["b"]
         );
+
         // The view of a, which is between b and c.
         let mut sights = Reachability::new(1_000);
         note(&mut sights, "b", &[("a", 0)], &["a", "b", "c"], 15_000);
@@ -260,8 +272,10 @@ mod tests {
         let at = |now_ms| central(&sights, &[("b", now_ms), ("c", now_ms)], &[], now_ms);
         assert_eq!(at(16_999), ["a", "b", "c"], "it may just have come");
         assert_eq!(at(17_000), ["a"]);
+
         // The peers stop reporting, as in a large cluster, and their old reports expire.
         assert_eq!(at(20_000), ["a", "b", "c"]);
+
         // b and c hear each other again.
         note(
             &mut sights,
@@ -270,6 +284,7 @@ mod tests {
             &["a", "b", "c"],
             18_000,
         );
+
         note(
             &mut sights,
             "c",
@@ -277,6 +292,7 @@ mod tests {
             &["a", "b", "c"],
             18_000,
         );
+
         assert_eq!(
             central(&sights, &[("b", 18_000), ("c", 18_000)], &[], 18_000),
             ["a", "b", "c"]
@@ -294,10 +310,12 @@ mod tests {
             &["a", "b"],
             11_900,
         );
+
         assert_eq!(
             central(&sights, &[("b", 11_900)], &[("c", 10_000)], 11_900),
             ["a", "b"]
         );
+
         // The other way round: b has, a has not.
         let mut sights = Reachability::new(1_000);
         note(&mut sights, "b", &[("a", 0)], &["a", "b", "c"], 11_600);
@@ -320,6 +338,7 @@ mod tests {
             );
             central(&sights, &[("b", 15_000)], &[("c", 10_000)], 15_000)
         };
+
         assert_eq!(central_at(1_000), ["b"]);
         assert_eq!(
             central_at(5_000),
@@ -337,6 +356,7 @@ mod tests {
             central(&sights, &[("b", 15_000)], &[("c", 10_000)], 15_000),
             ["a", "b"]
         );
+
         note(&mut sights, "b", &[("c", 0)], &["a", "b"], 15_000);
         assert_eq!(
             central(&sights, &[("b", 15_000)], &[("c", 10_000)], 15_000),

@@ -1,15 +1,17 @@
-//! Reliable delivery between two processes: messages arrive once and in order across any change of transport, or both
-//! sides learn of the loss.
+//! Reliable delivery between two processes: messages arrive once and in order across any change of
+//! transport, or both sides learn of the loss.
 //!
-//! Queued messages are batched into numbered frames, a few of which may be in flight. A frame is kept until
-//! acknowledged. All kept frames are resent when the transport changes or a lossy one times out. The receiver accepts
-//! only the next number and drops duplicates and frames after a gap.
+//! Queued messages are batched into numbered frames, a few of which may be in flight. A frame is
+//! kept until acknowledged. All kept frames are resent when the transport changes or a lossy one
+//! times out. The receiver accepts only the next number and drops duplicates and frames after a
+//! gap.
 //!
-//! Each side has an *epoch*, which it raises to reset the session (its queue overflowed, or it had declared the peer
-//! down). A frame carries both epochs and is valid only for that pair, so a late frame cannot enter another generation.
-//! A side that sees the peer's epoch rise resets too. No number repeats within a pair: numbering restarts at 1 exactly
-//! when the pair changes, and epochs only rise. The epoch given to [`Session::new`] must exceed any this process has
-//! used with that peer.
+//! Each side has an *epoch*, which it raises to reset the session (its queue overflowed, or it had
+//! declared the peer down). A frame carries both epochs and is valid only for that pair, so a late
+//! frame cannot enter another generation. A side that sees the peer's epoch rise resets too. No
+//! number repeats within a pair: numbering restarts at 1 exactly when the pair changes, and epochs
+//! only rise. The epoch given to [`Session::new`] must exceed any this process has used with that
+//! peer.
 
 use std::collections::VecDeque;
 
@@ -35,7 +37,8 @@ const RETRY: Backoff = Backoff {
 pub struct Bounds {
     /// Limit on queued and in-flight bytes. Exceeding it resets the session.
     pub outbox_bytes_max: usize,
-    /// Limit on in-flight bytes, which a transport must buffer for a stalled peer. One frame is always allowed.
+    /// Limit on in-flight bytes, which a transport must buffer for a stalled peer. One frame is
+    /// always allowed.
     pub window_bytes_max: usize,
     pub message_bytes_max: usize,
 }
@@ -73,6 +76,7 @@ impl Outgoing {
             ack,
             ..
         } = *self;
+
         Header {
             epoch,
             peer_epoch,
@@ -165,18 +169,21 @@ impl Session {
     /// Queues a message for the peer. `next_epoch` is used if the session has to be reset.
     ///
     /// # Errors
-    /// The message is too large, or the queue overflowed and reset the session, which the caller must report locally.
+    /// The message is too large, or the queue overflowed and reset the session, which the caller
+    /// must report locally.
     pub fn push(&mut self, message: Bytes, next_epoch: u64) -> Result<(), Refused> {
         let bytes = message.len() + ITEM_OVERHEAD_BYTES;
         if message.len() > self.bounds.message_bytes_max {
             self.counts.messages_dropped += 1;
             return Err(Refused::TooLarge);
         }
+
         if self.waiting_bytes() + bytes > self.bounds.outbox_bytes_max {
             self.counts.messages_dropped += 1;
             self.reset(next_epoch);
             return Err(Refused::Reset);
         }
+
         self.queue_bytes += bytes;
         self.queue.push_back(message);
         Ok(())
@@ -190,7 +197,8 @@ impl Session {
         self.counts.messages_dropped - before
     }
 
-    /// The next frame to send on this carrier, if any. The caller sends it or calls [`Self::give_back`].
+    /// The next frame to send on this carrier, if any. The caller sends it or calls
+    /// [`Self::give_back`].
     pub fn poll(&mut self, now_ms: u64, carrier: Carrier) -> Option<Outgoing> {
         let peer_epoch = self.peer_epoch?;
         if self.carrier != Some(carrier.id) {
@@ -205,9 +213,11 @@ impl Session {
             self.retries = self.retries.saturating_add(1);
             self.given = 0;
         }
+
         if self.given == self.in_flight.len() {
             self.fill()?;
         }
+
         let frame = self.in_flight.get_mut(self.given)?;
         frame.was_sent = true;
         let number = frame.number;
@@ -255,6 +265,7 @@ impl Session {
             ack,
             ..
         } = frame.header;
+
         let mut received = Received::default();
         match self.peer_epoch {
             Some(known) if epoch < known => {
@@ -272,15 +283,18 @@ impl Session {
                 self.owes_answer = true;
             }
         }
+
         if peer_epoch != self.epoch {
             // The peer does not know this epoch yet; the reply announces it.
             self.owes_answer = true;
             return received;
         }
+
         self.take_ack(ack);
         if number == 0 {
             return received;
         }
+
         if number == self.received + 1 {
             self.received = number;
             self.unacknowledged_bytes += frame.items.as_bytes().len();
@@ -288,6 +302,7 @@ impl Session {
         } else {
             self.owes_answer = true;
         }
+
         received
     }
 
@@ -362,6 +377,7 @@ impl Session {
         if !open {
             return None;
         }
+
         let room = FRAME_BYTES_TARGET.min(
             self.bounds
                 .window_bytes_max
@@ -373,6 +389,7 @@ impl Session {
             .max(first.len() + ITEM_OVERHEAD_BYTES);
         let mut items = BytesMut::with_capacity(bytes);
         let mut messages = 0;
+
         while let Some(message) = self.queue.front() {
             let bytes = message.len() + ITEM_OVERHEAD_BYTES;
             if messages > 0 && items.len() + bytes > room {
@@ -383,10 +400,12 @@ impl Session {
             self.queue_bytes -= bytes;
             self.queue.pop_front();
         }
+
         if self.queue.is_empty() {
             // Release capacity after a burst.
             self.queue.shrink_to(64);
         }
+
         self.in_flight_bytes += items.len();
         let frame = InFlight {
             number: self.next_number,
@@ -394,6 +413,7 @@ impl Session {
             messages,
             was_sent: false,
         };
+
         self.next_number += 1;
         self.in_flight.push_back(frame);
         Some(())

@@ -1,9 +1,9 @@
-//! Messages between a task stream's owner and its followers. A follower forwards its clients' requests to the owner and
-//! serves them the results.
+//! Messages between a task stream's owner and its followers. A follower forwards its clients'
+//! requests to the owner and serves them the results.
 //!
-//! Attempts to follow are numbered, so that stale messages can be recognised. Responses are matched by request number,
-//! and unanswered requests are resent in order to the next owner. All requests are idempotent: chunks by their keys,
-//! the others by the state they find.
+//! Attempts to follow are numbered, so that stale messages can be recognised. Responses are matched
+//! by request number, and unanswered requests are resent in order to the next owner. All requests
+//! are idempotent: chunks by their keys, the others by the state they find.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -52,7 +52,8 @@ pub enum StreamPeerMessage {
         epoch: u64,
         /// The oldest seq that is kept anywhere.
         first_seq: u64,
-        /// Chunks follow from after this seq. Later than requested if the ones between are only in the store.
+        /// Chunks follow from after this seq. Later than requested if the ones between are only in
+        /// the store.
         from: u64,
         /// Seq of the newest chunk; the follower lags until it arrives. Older versions omit it.
         #[serde(default)]
@@ -62,17 +63,20 @@ pub enum StreamPeerMessage {
     },
     /// To a follower: new chunks, in order, all of them durable.
     Chunks { chunks: Vec<WireChunk> },
-    /// To a follower: the stored task has changed and may have ended. Ordered after all earlier messages.
+    /// To a follower: the stored task has changed and may have ended. Ordered after all earlier
+    /// messages.
     Changed,
     /// To a follower: the sender does not own this stream, or no longer does.
     NotOwner,
     /// To a follower: responses, by request number.
     Answers(Vec<(u64, Answer)>),
-    /// To any node: the sender is about to own this stream. The current holder must flush and release it.
+    /// To any node: the sender is about to own this stream. The current holder must flush and
+    /// release it.
     Release,
     /// The reply to [`StreamPeerMessage::Release`]: the sender does not hold the stream now.
     Released,
-    /// To a follower, instead of [`StreamPeerMessage::NotOwner`]: the sender has released the stream for its producer's node.
+    /// To a follower, instead of [`StreamPeerMessage::NotOwner`]: the sender has released the
+    /// stream for its producer's node.
     Moved { producer_node: SmolStr, epoch: u64 },
 }
 
@@ -183,6 +187,7 @@ impl WireNewChunk {
             claim,
             part,
         } = chunk;
+
         Self {
             content,
             halves,
@@ -205,6 +210,7 @@ impl WireNewChunk {
             claim,
             part,
         } = self;
+
         NewChunk {
             content: Piece { text, halves },
             kind,
@@ -302,6 +308,7 @@ mod tests {
             ),
             idempotency_key: Some("k".into()),
         };
+
         let task = TaskId::from_bytes([7; 16]);
         for what in [
             StreamPeerMessage::Follow {
@@ -341,6 +348,7 @@ mod tests {
         ] {
             assert_eq!(Refusal::from(WireRefusal::from(&refusal)), refusal);
         }
+
         let newer = WireRefusal {
             reason: "something new".into(),
             field: None,

@@ -1,14 +1,18 @@
-//! Cluster-wide limits without a round trip: sockets and requests per credential, and chunks per agent.
+//! Cluster-wide limits without a round trip: sockets and requests per credential, and chunks per
+//! agent.
 //!
-//! Every second each node reports its usage to the others. Sockets are summed; requests and chunks are charged to the
-//! other nodes' buckets, as a debt of at most one burst. Dividing each budget by the number of nodes would be exact,
-//! but would leave a client with one connection only a fraction of it.
+//! Every second each node reports its usage to the others. Sockets are summed; requests and chunks
+//! are charged to the other nodes' buckets, as a debt of at most one burst. Dividing each budget by
+//! the number of nodes would be exact, but would leave a client with one connection only a fraction
+//! of it.
 //!
-//! The limits are therefore approximate. Each node starts with a full burst, and usage within the same second is seen
-//! late: the debt makes up for that with rates, nothing does with sockets. A node omits keys that use less than its
-//! share of 1/`UNREPORTED_DIVISOR` of the limit, which keeps reports small. A partitioned node enforces limits alone.
+//! The limits are therefore approximate. Each node starts with a full burst, and usage within the
+//! same second is seen late: the debt makes up for that with rates, nothing does with sockets. A
+//! node omits keys that use less than its share of 1/`UNREPORTED_DIVISOR` of the limit, which keeps
+//! reports small. A partitioned node enforces limits alone.
 //!
-//! Limits per address, socket and stream stay local: one node sees all of that traffic, or the limit protects the node.
+//! Limits per address, socket and stream stay local: one node sees all of that traffic, or the
+//! limit protects the node.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -74,8 +78,8 @@ impl<K> Default for ReportedCounts<K> {
 }
 
 impl<K: Copy + Eq + Hash> ReportedCounts<K> {
-    /// The counts that changed since the last report, with 0 for those now below the threshold. Returns all counts if
-    /// `whole`.
+    /// The counts that changed since the last report, with 0 for those now below the threshold.
+    /// Returns all counts if `whole`.
     pub fn changes(
         &mut self,
         numbers: impl Iterator<Item = (K, u32)>,
@@ -87,6 +91,7 @@ impl<K: Copy + Eq + Hash> ReportedCounts<K> {
             .keys()
             .filter(|key| !whole && !self.0.contains_key(key))
             .map(|key| (*key, 0));
+
         let changed = self
             .0
             .iter()
@@ -115,6 +120,7 @@ impl<K: Eq + Hash> PeerCounts<K> {
         if whole {
             known.clear();
         }
+
         for (key, number) in numbers {
             if number == 0 {
                 known.remove(&key);
@@ -122,6 +128,7 @@ impl<K: Eq + Hash> PeerCounts<K> {
                 known.insert(key, number);
             }
         }
+
         if known.is_empty() {
             self.0.remove(node);
         }
@@ -165,6 +172,7 @@ mod tests {
                 "{untold} of {limit} at {nodes} nodes"
             );
         }
+
         assert_eq!(
             rate_report_threshold(
                 Rate {
@@ -187,6 +195,7 @@ mod tests {
             (elsewhere.sum(&1), elsewhere.sum(&2), elsewhere.sum(&3)),
             (6, 7, 0)
         );
+
         elsewhere.note(&node("a"), true, vec![(2, 1)]);
         assert_eq!((elsewhere.sum(&1), elsewhere.sum(&2)), (1, 1));
         elsewhere.forget(&node("a"));

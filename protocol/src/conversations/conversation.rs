@@ -17,9 +17,11 @@ use crate::tasks::record::Task;
 use crate::tasks::record::last_worker::LastWorker;
 
 const NAME_CHARS_MAX: usize = 128;
-/// How many posted results and reminders may wait in one conversation. Its row lists them, and is rewritten for each.
+/// How many posted results and reminders may wait in one conversation. Its row lists them, and is
+/// rewritten for each.
 const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
-/// A restore raises each version to a multiple of this, which tells the versions before it from those after it.
+/// A restore raises each version to a multiple of this, which tells the versions before it from
+/// those after it.
 const VERSIONS_PER_RESTORE: u64 = 1 << 24;
 
 /// Whose conversations: a client agent's own, or those of one of its external clients.
@@ -44,7 +46,8 @@ impl ConversationOwner {
         })
     }
 
-    /// The ids under which this owner's conversations are counted: the owner's own id, and the client agent's.
+    /// The ids under which this owner's conversations are counted: the owner's own id, and the
+    /// client agent's.
     #[must_use]
     pub fn counted_as(&self) -> [[u8; 16]; 2] {
         [self.id(), *self.client.as_bytes()]
@@ -73,6 +76,7 @@ impl ConversationOwner {
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "name", message));
         }
+
         let id =
             uuid::Builder::from_custom_bytes(id_of(&[&self.id(), name.as_bytes()])).into_uuid();
         Ok(ConversationId::from_bytes(id.into_bytes()))
@@ -95,13 +99,15 @@ pub struct Conversation {
     pub metadata: Json,
     /// The turn that a new turn follows, unless the new turn names another.
     pub head: Option<Position>,
-    /// The newest turn. Ids grow with time, so this id also says when the conversation was last active.
+    /// The newest turn. Ids grow with time, so this id also says when the conversation was last
+    /// active.
     pub last_turn: TaskId,
     pub turn_count: usize,
     /// The turns that have not ended, oldest first. Only the first may run.
     pub open: Vec<TaskId>,
     pub version: u64,
-    /// The version before its first change. Versions up to it may be those of a deleted conversation of the same name.
+    /// The version before its first change. Versions up to it may be those of a deleted
+    /// conversation of the same name.
     pub base_version: u64,
     /// The version that the last PATCH made.
     pub patched_version: u64,
@@ -144,7 +150,8 @@ pub fn stored_key(conversation: ConversationId, key: &str) -> [u8; 16] {
     id_of(&[conversation.as_bytes(), key.as_bytes()])
 }
 
-/// The turns that have followed a failed turn, with a posted result or the like among them. They follow its retry instead.
+/// The turns that have followed a failed turn, with a posted result or the like among them. They
+/// follow its retry instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Followers {
     pub first: TaskId,
@@ -161,7 +168,8 @@ pub struct NewTurn {
     /// `None` follows the head, and `Some(None)` begins a new root.
     pub previous: Option<Option<TaskId>>,
     pub if_busy: IfBusy,
-    /// Whether it is a posted result or a reminder, whose sender cannot try again when the conversation is full.
+    /// Whether it is a posted result or a reminder, whose sender cannot try again when the
+    /// conversation is full.
     pub cannot_be_resent: bool,
     /// The task that posts it. The same batch must have an event for that task, which locks it.
     pub poster: Option<TaskId>,
@@ -226,7 +234,8 @@ pub enum DeviceCopy {
     Restored,
 }
 
-/// The version of all conversations in a store that is restored now. It stays below 2^53, for JavaScript.
+/// The version of all conversations in a store that is restored now. It stays below 2^53, for
+/// JavaScript.
 #[must_use]
 pub fn version_after_restore(now: Timestamp) -> u64 {
     now.unix_ms().cast_unsigned() / 10_000 * VERSIONS_PER_RESTORE
@@ -272,7 +281,8 @@ impl Conversation {
         }
     }
 
-    /// Notes that a turn with this input was erased. A title that came from the turn's message is erased too.
+    /// Notes that a turn with this input was erased. A title that came from the turn's message is
+    /// erased too.
     pub fn forget_turn(&mut self, input: &Json, now: Timestamp) {
         if input
             .parse::<TurnInput>()
@@ -325,8 +335,8 @@ impl Conversation {
         self.open.len() >= limits.open_turns_max - limits.open_turns_max / 4
     }
 
-    /// Checks a new turn that follows `previous`. Returns the signals for the open turns that it supersedes.
-    /// `instructions` is the number of open turns that are instructions.
+    /// Checks a new turn that follows `previous`. Returns the signals for the open turns that it
+    /// supersedes. `instructions` is the number of open turns that are instructions.
     pub fn admit(
         &self,
         turn: &NewTurn,
@@ -341,6 +351,7 @@ impl Conversation {
                 "is allowed only for a first turn. This turn follows an earlier turn, so omit `context`",
             ));
         }
+
         self.check_length(limits)?;
         if turn
             .followers
@@ -348,9 +359,11 @@ impl Conversation {
         {
             return Err(ErrorCode::ConversationBusy.into());
         }
+
         let Some(running) = self.open.first() else {
             return Ok(Vec::new());
         };
+
         let error = Json::of(
             &json!({ "type": "superseded", "message": "a newer turn replaced this turn" }),
         );
@@ -383,7 +396,8 @@ impl Conversation {
                 Ok(vec![(*running, Signal::CancelIfAsking(error))])
             }
             IfBusy::Queue | IfBusy::Interrupt => {
-                // Each open turn follows the one before it, so those up to `previous` are the new turn's own history.
+                // Each open turn follows the one before it, so those up to `previous` are the new
+                // turn's own history.
                 let is_previous =
                     |open: &TaskId| previous.is_some_and(|previous| previous.task == *open);
                 let place = self
@@ -412,10 +426,12 @@ impl Conversation {
         if !job.work.status().is_final() {
             self.open.push(job.id);
         }
+
         // A conversation that began with an instruction takes its title from the first message.
         if self.title.is_empty() && self.patched_version == 0 {
             self.title.clone_from(&turn.conversation.title);
         }
+
         self.head = Some(turn.followers.map_or(position, |followers| followers.head));
         self.last_turn = job.id;
         self.turn_count += 1;
@@ -431,7 +447,8 @@ impl Conversation {
         (job, entry)
     }
 
-    /// Puts a waiting instruction behind the head, which has just begun another branch. Returns the turn that it now follows.
+    /// Puts a waiting instruction behind the head, which has just begun another branch. Returns the
+    /// turn that it now follows.
     pub fn move_to_end(&mut self, instruction: TaskId) -> Option<Position> {
         let previous = self.head?;
         self.open.retain(|open| *open != instruction);
@@ -472,12 +489,14 @@ impl Conversation {
             }
             self.head = Some(head.position);
         }
+
         if let Some(title) = &patch.title {
             self.title.clone_from(&title.0);
         }
         if let Some(metadata) = &patch.metadata {
             self.metadata = metadata.clone();
         }
+
         self.patched_version = self.next_version(now);
         Ok(())
     }

@@ -114,6 +114,7 @@ pub fn check_targets(targets: &[String], limits: &Limits) -> Result<(), Refusal>
     if (1..=TARGETS_MAX).contains(&targets.len()) && targets.iter().all(is_valid) {
         return Ok(());
     }
+
     Err(Refusal::field(
         ErrorCode::InvalidPayload,
         "targets",
@@ -128,6 +129,7 @@ impl EndUserSettings {
             |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         check_targets(&self.targets, limits)
             .map_err(|refusal| refusal.named("end_users.targets"))?;
+
         for (field, limit) in [
             (
                 "end_users.turns_per_minute",
@@ -141,6 +143,7 @@ impl EndUserSettings {
                 return invalid(field, "must be at least 1".into());
             }
         }
+
         if let Some(IdentityProvider {
             url,
             issuer,
@@ -165,6 +168,7 @@ impl EndUserSettings {
                 }
             }
         }
+
         if self
             .task
             .as_ref()
@@ -175,6 +179,7 @@ impl EndUserSettings {
                 format!("must have at most {TASK_BYTES_MAX} bytes of JSON"),
             );
         }
+
         let checked = self.task().and_then(|task| {
             task.tags.iter().try_for_each(|tags| tags.check("tags"))?;
             QueueRecord::requested(&task, Some(owner), Timestamp::default())
@@ -310,12 +315,14 @@ impl EndUser {
                 "cannot be set by an end user",
             ));
         }
+
         let TaskRequest {
             capability,
             provider_agent_id,
             ..
         } = turn.task();
         let terms = self.settings.task()?;
+
         // If the target is an agent, the capability is a term like any other.
         let is_fixed = provider_agent_id.is_some() && !terms.capability.is_empty();
         Ok(TaskRequest {
@@ -353,6 +360,7 @@ impl EndUser {
         {
             return Ok(());
         }
+
         Err(Refusal::field(
             ErrorCode::Forbidden,
             "capability",
@@ -367,6 +375,7 @@ impl EndUser {
         if !usual.capability.is_empty() || usual.provider_agent_id.is_some() {
             return Some((usual.capability, usual.provider_agent_id));
         }
+
         let only = self
             .target_lists()
             .find(|targets| matches!(targets, [only] if only != ANY_CAPABILITY))?
@@ -388,6 +397,7 @@ impl EndUser {
         if self.lists(task.provider_agent_id, &task.capability) {
             return Ok(());
         }
+
         let field = if task.provider_agent_id.is_some() {
             "provider_agent_id"
         } else {
@@ -407,12 +417,14 @@ pub fn without_backend_fields(mut task: Task) -> Task {
     if let Some(record) = &mut task.queue {
         record.schedule = None;
     }
+
     let input = if task.has_message() {
         let mut input = TurnInput::of_task(&task);
         if input.repeats_context() || task.is_instruction() {
             input.text = String::new();
             input.message = None;
         }
+
         let options = input.options.filter(|_| task.has_end_users_options());
         Json::of(&TurnInput {
             options,
@@ -422,6 +434,7 @@ pub fn without_backend_fields(mut task: Task) -> Task {
     } else {
         Json::null()
     };
+
     let error = task.error.as_ref().map(general_error);
     Task {
         input,
@@ -453,6 +466,7 @@ fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
             .and_then(|context| context.parse().ok())
             .unwrap_or_default()
     };
+
     let is_system = |message: &Json| has_role(message, ["system", "developer"]);
     let mut context = messages_of(&earlier.context);
     let sent = messages_of(&input.context);
@@ -501,9 +515,11 @@ pub fn general_error(error: &Json) -> Json {
     struct Details {
         user_message: String,
     }
+
     let Ok(Error { details }) = cause_of(error).parse() else {
         return bare_error(error);
     };
+
     Json::of(
         &json!({ "type": error_type(error).unwrap_or("failed".into()), "message": details.user_message }),
     )

@@ -31,7 +31,8 @@ impl TitleSearch {
     }
 }
 
-/// Upper case, since the lower case of a Greek sigma depends on its place in the word, and `ß` has no other.
+/// Upper case, since the lower case of a Greek sigma depends on its place in the word, and `ß` has
+/// no other.
 fn without_case(text: &str) -> String {
     text.to_uppercase()
 }

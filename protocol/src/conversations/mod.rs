@@ -1,4 +1,5 @@
-//! Conversations. A *turn* is an ordinary task with a place in one; turns form a tree, and run one at a time.
+//! Conversations. A *turn* is an ordinary task with a place in one; turns form a tree, and run one
+//! at a time.
 //!
 //! # Layout
 //! * [`conversation`]: the record, and where a new turn goes

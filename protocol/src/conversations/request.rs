@@ -190,6 +190,7 @@ impl Message<Part> {
                 format!("must have at most {ITEMS_MAX} items"),
             )));
         }
+
         if id
             .as_ref()
             .is_some_and(|id| id.chars().count() > MESSAGE_ID_CHARS_MAX)
@@ -199,6 +200,7 @@ impl Message<Part> {
                 format!("must have at most {MESSAGE_ID_CHARS_MAX} characters"),
             )));
         }
+
         let read = |(place, part): (usize, &Json)| {
             let path = format!("{path}.parts[{place}]");
             let part = Part::read(part, &path, kinds)?;
@@ -207,6 +209,7 @@ impl Message<Part> {
             }
             Ok(part)
         };
+
         Ok(Self {
             id,
             role,
@@ -254,6 +257,7 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
             format!("must be a list of at most {ITEMS_MAX} messages"),
         )
     })?;
+
     let mut kept = Vec::new();
     for (place, message) in sent.iter().enumerate() {
         let path = format!("context[{place}]");
@@ -261,6 +265,7 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
         if message.role.is_none() {
             return Err(Refusal::invalid("is missing").named(format!("{path}.role")));
         }
+
         let message = if is_trusted {
             Some(message)
         } else {
@@ -268,6 +273,7 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
         };
         kept.extend(message.as_ref().map(Json::of));
     }
+
     Ok((!sent.is_empty()).then(|| Json::of(&kept)))
 }
 
@@ -294,6 +300,7 @@ impl TurnRequest {
                 "is not allowed in a conversation turn. Send `message` and `options` instead",
             ));
         }
+
         let limit = limit!(limits, idempotency_key_bytes_max);
         if self
             .key
@@ -302,6 +309,7 @@ impl TurnRequest {
         {
             return Err(limit.missed_by(ErrorCode::InvalidPayload, "key", "bytes"));
         }
+
         let (field, sent) = match &self.instruction {
             Some(_) => ("instruction", self.checked_instruction(is_trusted)?),
             None => ("message", self.message.as_ref()),
@@ -312,6 +320,7 @@ impl TurnRequest {
                 "is missing. Send a string, or an object with `parts`",
             )
         })?;
+
         let message = match sent.parse::<String>() {
             Ok(text) => Message::of(vec![Part::of_text(text)]),
             Err(_) => Message {
@@ -326,6 +335,7 @@ impl TurnRequest {
         {
             return Err(invalid(field, "must not be empty"));
         }
+
         let context = self
             .context
             .as_ref()
@@ -347,12 +357,14 @@ impl TurnRequest {
                 "cannot be set by an end user",
             ));
         }
+
         if self.message.is_some() {
             return Err(invalid(
                 "instruction",
                 "cannot be combined with `message`. Send only one of the two fields",
             ));
         }
+
         if self.previous_task_id.is_some() || self.if_busy == Some(IfBusy::Interrupt) {
             let field = if self.previous_task_id.is_some() {
                 "previous_task_id"
@@ -365,6 +377,7 @@ impl TurnRequest {
                  `message` instead",
             ));
         }
+
         Ok(self.instruction.as_ref())
     }
 
@@ -434,9 +447,11 @@ impl TurnInput {
             #[serde(default)]
             files: Vec<Json>,
         }
+
         if task.has_message() {
             return task.input.parse().unwrap_or_default();
         }
+
         let files = listed_files(&task.input);
         let (first, options, files) = match read_object(task.input.as_str()) {
             Ok(PlainMessage {
@@ -458,6 +473,7 @@ impl TurnInput {
                 )
             }
         };
+
         Self {
             options,
             ..Self::of_message(&Message::of(first.into_iter().chain(files).collect()))
@@ -506,6 +522,7 @@ impl ConversationPatch {
                 format!("must have at most {TITLE_CHARS_MAX} characters"),
             ));
         }
+
         let limit = limit!(limits, task_metadata_bytes_max);
         self.metadata
             .iter()

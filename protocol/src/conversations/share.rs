@@ -83,11 +83,13 @@ impl ShareEstimate {
             let message = "this request would exceed the end user's storage limit. Delete a conversation to free space";
             return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&share.bytes));
         }
+
         if more.open_turns > 0 && !self.open_turns.fits(1, share.open_turns.value) {
             let message =
                 "this end user has too many open turns. Stop some turns, or wait for them to end";
             return Err(Refusal::saying(ErrorCode::LimitReached, message).at(&share.open_turns));
         }
+
         self.bytes.add(more.bytes);
         self.open_turns.add(more.open_turns);
         Ok(())

@@ -1,13 +1,14 @@
 //! What a turn keeps for later turns.
 //!
-//! A state often holds all messages so far, so storing each whole would cost the square of a conversation's length. It is
-//! stored as its difference from an earlier state, its *base*. The states on a path are numbered from the last whole one.
-//! Most build on the one before; every 32nd builds on the 32nd before it, and every 1,024th on the 1,024th. So a read takes
-//! few rows, and a byte is stored at most three times.
+//! A state often holds all messages so far, so storing each whole would cost the square of a
+//! conversation's length. It is stored as its difference from an earlier state, its *base*. The
+//! states on a path are numbered from the last whole one. Most build on the one before; every 32nd
+//! builds on the 32nd before it, and every 1,024th on the 1,024th. So a read takes few rows, and a
+//! byte is stored at most three times.
 //!
-//! A state is written outside the batch, before its turn completes. Readers use only the rows of completed turns, and a
-//! batch that claims a turn again deletes that turn's rows. A state is therefore visible only if the attempt that wrote
-//! it completed the turn.
+//! A state is written outside the batch, before its turn completes. Readers use only the rows of
+//! completed turns, and a batch that claims a turn again deletes that turn's rows. A state is
+//! therefore visible only if the attempt that wrote it completed the turn.
 
 mod delta;
 #[cfg(test)]

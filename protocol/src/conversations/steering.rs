@@ -1,5 +1,5 @@
-//! Steering messages that a turn's worker did not take. None is lost: they become one new turn, or stay in
-//! the history of a turn that was cancelled.
+//! Steering messages that a turn's worker did not take. None is lost: they become one new turn, or
+//! stay in the history of a turn that was cancelled.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -75,7 +75,8 @@ pub struct SteeredTurn {
 }
 
 impl SteeredTurn {
-    /// The turn for the messages of `ended` that no `message` part names. It is returned with their ids. `funds` pays its price.
+    /// The turn for the messages of `ended` that no `message` part names. It is returned with their
+    /// ids. `funds` pays its price.
     pub fn follow_up(
         self,
         ended: &Job,
@@ -89,6 +90,7 @@ impl SteeredTurn {
             options: TurnInput::of_task(&old).options,
             ..TurnInput::of_text(text)
         };
+
         let mut record = ended.record()?.for_retry(old.id, old.created_at, now);
         record.retry_of = None;
         record.is_instruction = false;
@@ -96,12 +98,14 @@ impl SteeredTurn {
         record.post_chain = None;
         record.steering_limits = None;
         record.is_follow_up = true;
+
         let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
         let provider = if record.terms.policy.is_named {
             old.provider
         } else {
             NOBODY
         };
+
         let payment = old.payment;
         let mut task = Task {
             provider,
@@ -110,9 +114,11 @@ impl SteeredTurn {
             queue: Some(record),
             ..old.retry(id, now)
         };
+
         if let Some(sender) = &ended.work.steered_by {
             sender.apply_to(&mut task);
         }
+
         let held = payment
             .price
             .filter(|_| payment.escrow == Escrow::Held)
@@ -130,6 +136,7 @@ impl SteeredTurn {
             } else {
                 ErrorCode::BudgetSpent
             };
+
             task.status = TaskStatus::Failed;
             task.error = Some(Json::of(
                 &json!({ "type": code.reason(), "message": code.meaning() }),
@@ -137,6 +144,7 @@ impl SteeredTurn {
             task.ended_at = Some(now);
             task.payment = Payment::default();
         }
+
         Some((
             NewTurn::new(
                 Job::new_task(Arc::new(task)),
@@ -156,6 +164,7 @@ impl SteeredTurn {
             .chain(unstored)
             .map(|note| (note.id, note.content.as_str()))
             .collect();
+
         let untaken = ended.work.steering.iter().filter(|id| !taken.contains(id));
         let (ids, untaken): (Vec<MessageId>, Vec<&str>) = untaken
             .filter_map(|id| Some((*id, *texts.get(id)?)))

@@ -109,6 +109,7 @@ impl TurnView {
             context,
             ..
         } = TurnInput::of_task(task);
+
         Self {
             id: task.id,
             conversation_id: task.turn_of(),
@@ -190,6 +191,7 @@ impl TurnChange {
                     | Effect::Ended(..)
             )
         };
+
         let changed = job.task().filter(|_| job.effects.iter().any(is_shown));
         let change = |task: &Task| Self {
             conversation: conversation.id,

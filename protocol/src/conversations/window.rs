@@ -14,7 +14,8 @@ pub struct Window {
 }
 
 impl Window {
-    /// Whether the oldest turn that is read gets the system messages of the first. Who names `after` has seen them.
+    /// Whether the oldest turn that is read gets the system messages of the first. Who names
+    /// `after` has seen them.
     #[must_use]
     pub const fn repeats_system_messages(self) -> bool {
         self.last.is_some() && self.after.is_none()

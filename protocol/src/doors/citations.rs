@@ -1,4 +1,5 @@
-//! The sources that a model cites. A citation is a `raw` part of the protocol that it came in, and follows its text.
+//! The sources that a model cites. A citation is a `raw` part of the protocol that it came in, and
+//! follows its text.
 
 use super::ai_sdk::AI_SDK;
 use super::object::{Object, object};
@@ -17,6 +18,7 @@ pub(super) fn citations_in(part: &Part) -> Vec<Object> {
             .filter_map(|annotation| url_citation(&annotation.object(URL_CITATION)))
             .collect();
     }
+
     let event = RESPONSES
         .event(part)
         .or_else(|| AI_SDK.event(part))

@@ -51,7 +51,8 @@ impl Protocol {
     }
 }
 
-/// Leaves out the reserved fields in any spelling. Servers in Go ignore case, and servers in Python also take snake case.
+/// Leaves out the reserved fields in any spelling. Servers in Go ignore case, and servers in Python
+/// also take snake case.
 pub(super) fn except(fields: &Object, reserved: &[&str]) -> Object {
     let normalised = |name: &str| name.to_uppercase().to_lowercase().replace('_', "");
     let reserved: Vec<String> = reserved.iter().copied().map(normalised).collect();

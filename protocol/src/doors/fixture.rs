@@ -1,6 +1,8 @@
-//! Builders for the doors' tests: a worker's output, a client that follows it, and a server's response.
+//! Builders for the doors' tests: a worker's output, a client that follows it, and a server's
+//! response.
 //!
-//! A worker's *outputs* are written as JSON: a string is text, an object is a part, and `null` is the loss of the worker.
+//! A worker's *outputs* are written as JSON: a string is text, an object is a part, and `null` is
+//! the loss of the worker.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -141,6 +143,7 @@ pub fn chunks_of(outputs: &[Value]) -> Vec<Chunk> {
         resume: false,
         is_last: false,
     };
+
     for output in outputs {
         let mut new = NewChunk::empty();
         match output {
@@ -154,10 +157,12 @@ pub fn chunks_of(outputs: &[Value]) -> Vec<Chunk> {
                 new.part = Some(ChunkPart::plain(Json::of(&part)));
             }
         }
+
         if !new.is_empty() {
             chunks.push(log.append(new.under(claim), Timestamp::default()));
         }
     }
+
     chunks
 }
 
@@ -191,9 +196,11 @@ pub fn join(
         follower.chunk(chunk);
         events.extend(follower.take());
     }
+
     if let Some(ending) = ending {
         follower.end(ending);
     }
+
     events.extend(follower.take());
     parsed(events)
 }
@@ -322,7 +329,8 @@ pub struct Transcript {
 }
 
 impl Transcript {
-    /// Reads outputs or parts by the manual's rule, without a fold: a lost worker's output after its last step is gone.
+    /// Reads outputs or parts by the manual's rule, without a fold: a lost worker's output after
+    /// its last step is gone.
     pub fn of(outputs: &[Value]) -> Self {
         let mut kept = Self::default();
         let mut all = Self::default();
@@ -341,6 +349,7 @@ impl Transcript {
                 _ => {}
             }
         }
+
         all
     }
 
@@ -352,7 +361,8 @@ impl Transcript {
     }
 }
 
-/// The outputs of a worker that gives each call a result and ends with text. With `has_losses`, workers are lost at any point.
+/// The outputs of a worker that gives each call a result and ends with text. With `has_losses`,
+/// workers are lost at any point.
 pub fn any_outputs(has_losses: bool) -> impl Strategy<Value = Vec<Value>> {
     let choices = if has_losses { 12 } else { 9_u8 };
     vec((0..choices, "[a \"\\\\\né😀]{1,3}"), 0..10).prop_map(|choices| {

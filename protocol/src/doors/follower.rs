@@ -32,8 +32,8 @@ pub trait Encoder {
     const NEEDS_HISTORY: bool = false;
     /// Whether a server-sent event has its `type` as its name too.
     const NAMES_EVENTS: bool = false;
-    /// Whether every reading from the first chunk gives the same events. Chunks then never share an event, and
-    /// [`Self::wait`] follows each `wait` part, even one whose answers have come since.
+    /// Whether every reading from the first chunk gives the same events. Chunks then never share an
+    /// event, and [`Self::wait`] follows each `wait` part, even one whose answers have come since.
     const IS_REPEATABLE: bool = false;
 
     /// The turns before the task, and the task without its parts.
@@ -49,7 +49,8 @@ pub trait Encoder {
     /// A part is new, or has grown.
     fn part(&mut self, part: &Part, events: &mut Vec<Object>);
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow;
-    /// Precedes [`Self::end`] if later parts have replaced earlier ones. It needs the history as a restart does.
+    /// Precedes [`Self::end`] if later parts have replaced earlier ones. It needs the history as a
+    /// restart does.
     fn take_back_replaced(&mut self, kept: &[Part], replaced: &[Part], events: &mut Vec<Object>) {
         self.restart(kept, replaced, events);
     }
@@ -125,9 +126,11 @@ pub(super) fn failure(ending: &Ending) -> (String, String) {
 pub struct Follower<E> {
     pub encoder: E,
     pub output: Output,
-    /// Questions that this client has just answered. The task does not count as waiting before their answers arrive.
+    /// Questions that this client has just answered. The task does not count as waiting before
+    /// their answers arrive.
     answered: Vec<String>,
-    /// The place of a part that the encoder has not seen grow yet, so that tokens which arrive together share an event.
+    /// The place of a part that the encoder has not seen grow yet, so that tokens which arrive
+    /// together share an event.
     grown: Option<usize>,
     may_wait: bool,
     /// Whether the response has ended at a wait.
@@ -147,6 +150,7 @@ impl<E: Encoder> Follower<E> {
             encoder.end(parts, ending, &mut events);
             flow = Flow::End;
         }
+
         Self {
             encoder,
             output,
@@ -187,9 +191,11 @@ impl<E: Encoder> Follower<E> {
         if Header::of(&chunk.body).restart.is_some() {
             self.restart();
         }
+
         let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else {
             return;
         };
+
         match fold.append(chunk) {
             Some(Added::At(place)) => {
                 show(&mut fold.parts_mut()[place]);
@@ -198,8 +204,10 @@ impl<E: Encoder> Follower<E> {
                 if self.grown != Some(place) {
                     self.show_grown();
                 }
+
                 self.grown = Some(place);
-                // A page may act on each update of data or of a sub-agent, so these updates never share an event.
+                // A page may act on each update of data or of a sub-agent, so these updates never
+                // share an event.
                 if E::IS_REPEATABLE || matches!(kind, PartKind::Data | PartKind::Task) {
                     self.show_grown();
                 }
@@ -245,11 +253,13 @@ impl<E: Encoder> Follower<E> {
         let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else {
             return;
         };
+
         let replaced = fold.take_replaced();
         if !replaced.is_empty() {
             self.encoder
                 .take_back_replaced(fold.parts(), &replaced, &mut self.events);
         }
+
         let shown = fold.parts().len();
         self.output = Output::ended(std::mem::take(fold), ending.clone());
         let parts = self.output.parts();
@@ -286,6 +296,7 @@ pub fn encode<E: Encoder>(events: &[Object], is_last: bool) -> Vec<u8> {
             write_data(&mut out, &event.encode());
         }
     }
+
     if is_last && E::ENDS_WITH_DONE {
         write_data(&mut out, b"[DONE]");
     }

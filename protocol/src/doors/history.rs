@@ -68,7 +68,8 @@ impl Message {
     }
 }
 
-/// Moves each tool's result into the preceding message of the assistant, since a turn keeps calls and results together.
+/// Moves each tool's result into the preceding message of the assistant, since a turn keeps calls
+/// and results together.
 pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::new();
     for message in messages {
@@ -82,6 +83,7 @@ pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
             _ => joined.push(message),
         }
     }
+
     joined
 }
 
@@ -150,6 +152,7 @@ impl Turn {
                 id: message.id.or_else(|| Some(format!("context-{place}"))),
                 ..message
             });
+
         let sent = self.message.map(|message| Message {
             id: message.id.or_else(|| Some(format!("{task}-0"))),
             role: "user".into(),
@@ -163,6 +166,7 @@ impl Turn {
             extra: None,
             task: Some(task),
         };
+
         let all = context
             .chain(sent)
             .chain([output])
@@ -174,7 +178,8 @@ impl Turn {
     }
 }
 
-/// Gives each part a seq of its own. A context's parts have no seq, and the parts that a task's end adds share the last.
+/// Gives each part a seq of its own. A context's parts have no seq, and the parts that a task's end
+/// adds share the last.
 #[must_use]
 pub fn numbered(mut parts: Vec<Part>) -> Vec<Part> {
     let mut last = 0_u64;
@@ -239,7 +244,8 @@ pub struct LastMessage {
     pub request: TurnRequest,
     /// The turn that the message's own id names. If that turn exists, the new turn is its sibling.
     pub same: Option<TurnName>,
-    /// The turns that the earlier messages name, newest first. A turn without a sibling follows the first that exists.
+    /// The turns that the earlier messages name, newest first. A turn without a sibling follows the
+    /// first that exists.
     pub earlier: Vec<TurnName>,
     /// The earlier messages as they were sent. They are read only if they become the context.
     pub sent: Vec<Object>,
@@ -263,6 +269,7 @@ impl LastMessage {
             .filter_map(turn_name)
             .take(SEARCHED_MAX)
             .collect();
+
         Ok(Self {
             request,
             same: turn_name(&last),
@@ -313,7 +320,8 @@ pub(super) fn call_part(call: &Object) -> Part {
         .with_text(function.get("arguments").map(as_text).unwrap_or_default())
 }
 
-/// A call's arguments for a model. Providers refuse arguments that a stop has cut short, so those become `{}`.
+/// A call's arguments for a model. Providers refuse arguments that a stop has cut short, so those
+/// become `{}`.
 pub(super) fn whole_arguments(arguments: &str) -> &str {
     if serde_json::from_str::<serde::de::IgnoredAny>(arguments).is_ok() {
         arguments

@@ -47,8 +47,8 @@ pub fn tool_name(target: &str) -> String {
     spelt(target, "-")
 }
 
-/// Each target once, with a name that no other has. Where names collide, a target that is its own name keeps it, and
-/// the others end in a hash of their target, whatever their order.
+/// Each target once, with a name that no other has. Where names collide, a target that is its own
+/// name keeps it, and the others end in a hash of their target, whatever their order.
 fn named(targets: &[String]) -> Vec<(String, &str)> {
     let mut seen = HashSet::new();
     let distinct = targets
@@ -58,9 +58,11 @@ fn named(targets: &[String]) -> Vec<(String, &str)> {
     let mut named: Vec<(String, &str)> =
         distinct.map(|target| (tool_name(target), target)).collect();
     let mut uses = HashMap::<String, usize>::new();
+
     for (name, _) in &named {
         *uses.entry(name.clone()).or_default() += 1;
     }
+
     for (name, target) in &mut named {
         if uses[name.as_str()] > 1 && name.as_str() != *target {
             let suffix = format!("_{}", hex(&id_of(&[target.as_bytes()])[..4]));
@@ -68,10 +70,12 @@ fn named(targets: &[String]) -> Vec<(String, &str)> {
             name.push_str(&suffix);
         }
     }
+
     named
 }
 
-/// The target of a tool, by its listed name or by the one that earlier releases listed, which kept dots.
+/// The target of a tool, by its listed name or by the one that earlier releases listed, which kept
+/// dots.
 #[must_use]
 pub fn target_of<'a>(targets: &'a [String], name: &str) -> Option<&'a str> {
     let listed = named(targets)
@@ -107,6 +111,7 @@ fn tool(name: &str, target: &str, typed: Option<TypedInput>) -> Object {
         "conversation": string("A name of your choice, of letters, digits and - _ . Calls with the same name share their history."),
         "task_id": string("Only if an earlier result has asked for it: waits for that task again."),
     };
+
     let mut description = format!("Gives work to the agent \"{target}\" and returns its answer.");
     description.extend(
         typed
@@ -114,6 +119,7 @@ fn tool(name: &str, target: &str, typed: Option<TypedInput>) -> Object {
             .and_then(TypedInput::description)
             .map(|more| format!(" {more}")),
     );
+
     let schema = match typed {
         Some(typed) => typed.schema_with(properties),
         None => {
@@ -157,6 +163,7 @@ impl Arguments {
             .into_iter()
             .chain(others)
             .collect();
+
         Message {
             parts,
             ..Message::default()
@@ -257,6 +264,7 @@ pub fn result(task: TaskId, output: &Output) -> Object {
             } else {
                 ""
             };
+
             format!(
                 "{}\n\n{again} and the answer{which} as text.{hint}",
                 prompts(&open, output.parts())
@@ -306,6 +314,7 @@ fn elicitation(question: &Question, parts: &[Part], is_form: IsForm) -> Object {
             with_answer(&object! { "type": "string", "description": description })
         }
     };
+
     let message = prompts(std::slice::from_ref(question), parts);
     let params = object! { "mode": "form", "message": message, "requestedSchema": schema };
     object! { "method": "elicitation/create", "params": params }

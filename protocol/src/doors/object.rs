@@ -1,5 +1,5 @@
-//! A JSON object that is parsed one level deep. What passes through a door thus keeps its digits and the order of its
-//! fields, which a model sees in schemas and results.
+//! A JSON object that is parsed one level deep. What passes through a door thus keeps its digits
+//! and the order of its fields, which a model sees in schemas and results.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

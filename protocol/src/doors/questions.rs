@@ -54,7 +54,8 @@ pub(super) fn prompt_of(question: &Question) -> &str {
     })
 }
 
-/// For doors that leave tool calls out: a question without a prompt names its call, so that nobody approves blindly.
+/// For doors that leave tool calls out: a question without a prompt names its call, so that nobody
+/// approves blindly.
 pub(super) fn prompts(questions: &[Question], parts: &[Part]) -> String {
     let calls = parts.iter().filter(|part| part.kind == PartKind::ToolCall);
     let calls: HashMap<_, _> = calls
@@ -105,6 +106,7 @@ pub fn text_answer(question: &Question, text: &str) -> Answer {
             ..answer(question, &is_yes)
         };
     }
+
     let wants_json = !matches!(&*Object::of(question.schema.as_ref()).kind(), "" | "string");
     let json = serde_json::from_str::<Json>(text)
         .ok()
@@ -165,6 +167,7 @@ impl Denials {
             self.calls_of_questions
                 .extend(own_call(&question).map(|call| (question.id.clone(), call.to_owned())));
         }
+
         if part.kind == PartKind::Answer {
             let call = part
                 .string("question")
@@ -191,7 +194,8 @@ impl Denials {
 pub(super) struct ClientCalls(HashMap<String, String>);
 
 impl ClientCalls {
-    /// Notes the next part. If that part answers a client's call, returns the answer as the call's result.
+    /// Notes the next part. If that part answers a client's call, returns the answer as the call's
+    /// result.
     pub fn result_in(&mut self, part: &Part) -> Option<Part> {
         for question in asked_in(part)
             .iter()
@@ -200,6 +204,7 @@ impl ClientCalls {
             self.0
                 .extend(own_call(question).map(|call| (question.id.clone(), call.to_owned())));
         }
+
         let question = part
             .string("question")
             .filter(|_| part.kind == PartKind::Answer)?;
@@ -220,6 +225,7 @@ pub(super) fn open_calls(parts: &[Part]) -> Vec<String> {
             _ => {}
         }
     }
+
     open
 }
 

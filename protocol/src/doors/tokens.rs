@@ -1,4 +1,5 @@
-//! Counts of tokens, in the forms in which providers report them, meters store them and clients read them.
+//! Counts of tokens, in the forms in which providers report them, meters store them and clients
+//! read them.
 
 use serde_json::{Value, json};
 
@@ -8,7 +9,8 @@ use super::openai::OPENAI;
 use crate::streams::part::Part;
 use crate::tasks::record::amounts::{Amounts, ONE};
 
-/// The tokens that a provider billed. `input` includes `cached` and `cache_write`, and `output` includes `reasoning`.
+/// The tokens that a provider billed. `input` includes `cached` and `cache_write`, and `output`
+/// includes `reasoning`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Tokens {
     input: i64,
@@ -19,7 +21,8 @@ pub(super) struct Tokens {
     reasoning: i64,
 }
 
-/// The largest count under any of these names. Gateways send the names that do not apply with a count of 0.
+/// The largest count under any of these names. Gateways send the names that do not apply with a
+/// count of 0.
 fn count(usage: &Object, names: &[&str]) -> i64 {
     let counts = names
         .iter()
@@ -60,6 +63,7 @@ impl Tokens {
                 .map(|entry| count(entry, &[name]))
                 .sum::<i64>()
         };
+
         Self {
             input: sum("inputTokens"),
             output: sum("outputTokens"),
@@ -70,17 +74,19 @@ impl Tokens {
         }
     }
 
-    /// Adds the tokens that a provider bills but leaves out of its input and output counts. Anthropic does that with its
-    /// cache, and xAI and Gemini with reasoning.
+    /// Adds the tokens that a provider bills but leaves out of its input and output counts.
+    /// Anthropic does that with its cache, and xAI and Gemini with reasoning.
     fn with_hidden(mut self) -> Self {
         if self.cached + self.cache_write > self.input {
             self.input += self.cached + self.cache_write;
         }
+
         if self.input > 0 && self.total > self.input + self.output {
             self.output = self.total - self.input;
         } else if self.total == 0 && self.reasoning > self.output {
             self.output += self.reasoning;
         }
+
         Self {
             total: self.total.max(self.input + self.output),
             ..self
@@ -100,6 +106,7 @@ impl Tokens {
             cache_write: units("cache_write_tokens"),
             reasoning: units("reasoning_tokens"),
         };
+
         ["input_tokens", "output_tokens", "tokens"]
             .iter()
             .any(|meter| amounts.get(meter).is_some())
@@ -141,6 +148,7 @@ pub fn used_tokens(part: &Part) -> Option<Value> {
             Tokens::of_ag_ui(&event.objects("usage"))
         }
     };
+
     let Tokens {
         input,
         output,
@@ -149,6 +157,7 @@ pub fn used_tokens(part: &Part) -> Option<Value> {
         cache_write,
         reasoning,
     } = stated.with_hidden();
+
     let mut meters = json!({ "input_tokens": input, "output_tokens": output, "tokens": total });
     for (meter, amount) in [
         ("cached_tokens", cached),
@@ -159,5 +168,6 @@ pub fn used_tokens(part: &Part) -> Option<Value> {
             meters[meter] = json!(amount);
         }
     }
+
     (total > 0).then_some(meters)
 }

@@ -1,6 +1,8 @@
-//! Reads a chat's request of any size into bounded memory, by dropping the oldest of its `messages`.
+//! Reads a chat's request of any size into bounded memory, by dropping the oldest of its
+//! `messages`.
 //!
-//! Chat clients post their whole history with all its files, and a door uses only its end. The JSON is not checked here.
+//! Chat clients post their whole history with all its files, and a door uses only its end. The JSON
+//! is not checked here.
 
 use std::collections::VecDeque;
 
@@ -44,7 +46,8 @@ impl Trimmer {
         }
     }
 
-    /// Adds the next bytes. Returns false if the request is too large even without its earlier messages.
+    /// Adds the next bytes. Returns false if the request is too large even without its earlier
+    /// messages.
     #[must_use]
     pub fn push(&mut self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
@@ -52,6 +55,7 @@ impl Trimmer {
             self.add(piece);
             bytes = later;
         }
+
         while self.head.len() + self.rest.len() > self.bytes_max {
             match self.lengths.pop_front() {
                 Some(oldest) => {
@@ -66,6 +70,7 @@ impl Trimmer {
                 None => return false,
             }
         }
+
         !(self.is_dropping && self.place == Place::After)
     }
 
@@ -87,6 +92,7 @@ impl Trimmer {
             self.rest.extend(piece);
             self.length += piece.len();
         }
+
         match piece.last() {
             _ if self.place == Place::After || std::mem::take(&mut self.is_escaped) => {}
             Some(b'"') => self.is_in_string = !self.is_in_string,

@@ -1,4 +1,5 @@
-//! Files that arrive inline. One is stored only if the very same `data:` URL can be written again for released programs.
+//! Files that arrive inline. One is stored only if the very same `data:` URL can be written again
+//! for released programs.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -32,7 +33,8 @@ pub fn header_for(media_type: &str) -> Option<String> {
 }
 
 impl DataUrl {
-    /// `None` for a URL that stays as it is. The decoder refuses every other spelling of the same bytes.
+    /// `None` for a URL that stays as it is. The decoder refuses every other spelling of the same
+    /// bytes.
     #[must_use]
     pub fn to_store(url: &str) -> Option<Self> {
         let (header, digits) = url
@@ -42,6 +44,7 @@ impl DataUrl {
             .decode(digits)
             .ok()
             .filter(|content| content.len() > STORED_BYTES_MIN)?;
+
         Some(Self {
             header: header.to_owned(),
             content,

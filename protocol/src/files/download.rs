@@ -37,7 +37,8 @@ fn position(digits: &str) -> Option<u64> {
 }
 
 impl Wanted {
-    /// Reads a `Range` header. HTTP lets a server answer one that is malformed, or has several ranges, with the whole.
+    /// Reads a `Range` header. HTTP lets a server answer one that is malformed, or has several
+    /// ranges, with the whole.
     #[must_use]
     pub fn read(header: &str, size: u64) -> Self {
         let header = header.to_ascii_lowercase();
@@ -48,6 +49,7 @@ impl Wanted {
         else {
             return Self::Whole;
         };
+
         let range = match (position(first), position(last)) {
             (Some(first), Some(last)) if first <= last => first..size.min(last.saturating_add(1)),
             (Some(first), _) if last.is_empty() => first..size,
@@ -87,6 +89,7 @@ fn disposition(file: &StoredFile, is_shown: bool) -> String {
         |letter: char| !letter.is_ascii() || "\"%;".contains(letter),
         "_",
     );
+
     format!(
         "{kind}; filename=\"{in_ascii}\"; filename*=UTF-8''{}",
         utf8_percent_encode(&name, ENCODED_IN_NAME)
@@ -106,7 +109,8 @@ fn served_type(file: &StoredFile) -> &str {
     }
 }
 
-/// For a text file that would be served without a charset: its `Content-Type` with the charset of its first bytes.
+/// For a text file that would be served without a charset: its `Content-Type` with the charset of
+/// its first bytes.
 #[must_use]
 pub fn type_with_charset(file: &StoredFile, beginning: &[u8]) -> Option<String> {
     let essence = Some(served_type(file))
@@ -137,6 +141,7 @@ pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
         ("cache-control", "private, max-age=3600".into()),
         ("referrer-policy", "no-referrer".into()),
     ];
+
     // Browsers show a PDF in an origin of their own, and not at all in a sandbox.
     if essence != PDF {
         headers.push((
@@ -144,5 +149,6 @@ pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
             "sandbox; default-src 'none'; media-src 'self'".into(),
         ));
     }
+
     headers
 }

@@ -1,4 +1,5 @@
-//! Takes the `data:` URLs out of a request as it arrives. OpenAI's clients post all files of a chat with each message.
+//! Takes the `data:` URLs out of a request as it arrives. OpenAI's clients post all files of a chat
+//! with each message.
 //!
 //! The JSON is not checked here.
 
@@ -18,7 +19,8 @@ pub struct Extractor {
 }
 
 impl Extractor {
-    /// Consumes bytes up to the end of the next large `data:` URL, and returns that. Call [`Self::put`] before the next push.
+    /// Consumes bytes up to the end of the next large `data:` URL, and returns that. Call
+    /// [`Self::put`] before the next push.
     pub fn push(&mut self, bytes: &mut &[u8]) -> Option<String> {
         while !bytes.is_empty() {
             let was_escaped = std::mem::take(&mut self.is_escaped);
@@ -43,6 +45,7 @@ impl Extractor {
                 _ => {}
             }
         }
+
         None
     }
 

@@ -88,6 +88,7 @@ pub fn stored_type(declared: &str) -> String {
     let is_valid = essence
         .split_once('/')
         .is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype));
+
     // curl declares a form unless it is told a type.
     if !is_valid
         || declared.len() > TYPE_BYTES_MAX
@@ -95,6 +96,7 @@ pub fn stored_type(declared: &str) -> String {
     {
         return UNKNOWN_TYPE.into();
     }
+
     let charset = fields
         .find_map(|field| field.strip_prefix("charset="))
         .map(|name| name.trim_matches('"'));

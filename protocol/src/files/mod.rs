@@ -3,7 +3,8 @@
 //! # Layout
 //! * [`file`]: the record, and its name and type; [`pieces`]: its bytes
 //! * [`references`]: finds them in JSON; [`signed_urls`]: addresses that need no credential
-//! * [`data_urls`]: files that arrive inline; [`extraction`]: takes those out of a request as it arrives
+//! * [`data_urls`]: files that arrive inline; [`extraction`]: takes those out of a request as it
+//!   arrives
 //! * [`download`]: ranges, and the headers under which a browser runs nothing
 
 pub mod data_urls;

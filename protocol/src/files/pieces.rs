@@ -1,6 +1,7 @@
 //! A file's bytes are stored as numbered pieces, so that no step needs the whole file in memory.
 //!
-//! A stored piece ends with the CRC-32 of its file's id, its number and its content, in four bytes, low byte first.
+//! A stored piece ends with the CRC-32 of its file's id, its number and its content, in four bytes,
+//! low byte first.
 
 use bytes::Bytes;
 

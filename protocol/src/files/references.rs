@@ -1,7 +1,8 @@
 //! References to stored files: `muster:file:<id>`, as the `url` of any JSON object.
 //!
-//! References are recognised by their exact bytes, without reading JSON's escapes. The check of a sender's rights and the
-//! signing of addresses both rely on this module, so a reference that evades the first is not signed either.
+//! References are recognised by their exact bytes, without reading JSON's escapes. The check of a
+//! sender's rights and the signing of addresses both rely on this module, so a reference that
+//! evades the first is not signed either.
 
 use std::collections::BTreeSet;
 use std::fmt;

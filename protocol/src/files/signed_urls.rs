@@ -51,7 +51,8 @@ impl Signer {
         )
     }
 
-    /// An address for a page. It lasts one to two hours, and stays the same for one, so that browsers can cache the file.
+    /// An address for a page. It lasts one to two hours, and stays the same for one, so that
+    /// browsers can cache the file.
     #[must_use]
     pub fn url_for_page(&self, base: &str, file: FileId, now: Timestamp) -> String {
         self.url(

@@ -66,6 +66,7 @@ fn only_the_url_of_an_object_is_a_reference() {
         files_in(&raw(&format!("{{\"url\" :\n \"{url}#data:a/b;base64\"}}"))),
         [ID]
     );
+
     let quoted = json!({ "url": url }).to_string();
     for text in [
         json!({ "text": url }),
@@ -109,6 +110,7 @@ fn a_signed_address_is_for_one_file_until_it_expires() {
             .err()
             .map(|no| no.code)
     };
+
     assert_eq!(
         [check(ID, 5_000, 4_999), check(ID, 5_000, 5_000)],
         [None, Some(ErrorCode::Forbidden)]
@@ -117,6 +119,7 @@ fn a_signed_address_is_for_one_file_until_it_expires() {
         [check(OTHER, 5_000, 0), check(ID, 6_000, 0)],
         [Some(ErrorCode::NotFound); 2]
     );
+
     assert_eq!(signer.file_of(&url), Some(ID));
     assert_eq!(Signer::new([2; 32]).file_of(&url), None);
     assert_eq!(
@@ -150,12 +153,14 @@ fn a_piece_that_is_changed_cut_or_misplaced_is_damaged() {
         pieces::decode(&file, 2, &pieces::encode(ID, 2, b"ef".to_vec()).into()).unwrap(),
         "ef"
     );
+
     assert_eq!(pieces::decode(&file, 0, &stored), None);
     assert_eq!(pieces::decode(&file, 1, &stored.slice(1..)), None);
     assert_eq!(
         pieces::decode(&file, 1, &[b"x", &stored[1..]].concat().into()),
         None
     );
+
     assert_eq!(
         pieces::decode(&StoredFile { id: OTHER, ..file }, 1, &stored),
         None
@@ -186,6 +191,7 @@ fn a_type_keeps_only_its_essence_and_charset() {
         stored_type("Text/CSV; header=x; Charset=\"UTF-8\""),
         "text/csv; charset=utf-8"
     );
+
     for unknown in [
         "",
         "pdf",
@@ -218,6 +224,7 @@ fn a_browser_shows_only_what_cannot_have_a_script() {
             "{active}"
         );
     }
+
     assert_eq!(
         headers_of("a.js", "text/javascript")["content-type"],
         "text/plain"

@@ -1,7 +1,8 @@
-//! The client protocol of hosted agents: the frames of every version of `AgentClient` and `useAgent`.
+//! The client protocol of hosted agents: the frames of every version of `AgentClient` and
+//! `useAgent`.
 //!
-//! Only a few text frames belong to the SDK; all others pass between the agent's code and the page. The oldest clients
-//! read and write state only as prefixed text.
+//! Only a few text frames belong to the SDK; all others pass between the agent's code and the page.
+//! The oldest clients read and write state only as prefixed text.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ const PREFIX: &str = "cf_agent_state:";
 pub const REJECTED: &str = "State update rejected";
 /// The error for a call that was running on a lost host.
 pub const RESTARTED: &str = "The agent was restarted; the call may have run";
-/// The close reason when a client's message was lost with a host or node. The client reconnects automatically.
+/// The close reason when a client's message was lost with a host or node. The client reconnects
+/// automatically.
 pub const MESSAGE_LOST: &str = "the agent was restarted; a message may have been lost";
 /// The error when a class requires a credential and none was presented.
 pub const NEEDS_CREDENTIAL: &str = "this agent needs a key, token or session";
@@ -52,7 +54,8 @@ fn string(raw: Option<&RawValue>) -> Option<SmolStr> {
         .map(SmolStr::from)
 }
 
-/// Parses a text frame. `None` for an application message, including one that only resembles an SDK frame.
+/// Parses a text frame. `None` for an application message, including one that only resembles an SDK
+/// frame.
 #[must_use]
 pub fn read(text: &str) -> Option<ClientFrame> {
     let (written, prefixed) = match text.strip_prefix(PREFIX) {
@@ -62,8 +65,9 @@ pub fn read(text: &str) -> Option<ClientFrame> {
     if !written.trim_start().starts_with('{') {
         return None;
     }
-    // Parse as JavaScript does, including escapes and duplicate keys. Otherwise a write could pass unchecked as a
-    // message, and code that relays messages would set its other clients' state.
+
+    // Parse as JavaScript does, including escapes and duplicate keys. Otherwise a write could pass
+    // unchecked as a message, and code that relays messages would set its other clients' state.
     let written = without_lone_surrogates(written);
     let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&written).ok()?;
     let field = |name: &str| fields.get(name).copied();
@@ -73,6 +77,7 @@ pub fn read(text: &str) -> Option<ClientFrame> {
             prefixed,
         });
     }
+
     match &*string(field("type"))? {
         "cf_agent_state" => Some(ClientFrame::Write {
             value: Json::from_raw(field("state")?),
@@ -93,7 +98,8 @@ pub fn read(text: &str) -> Option<ClientFrame> {
     }
 }
 
-/// The first frame, which identifies the instance. With `state_follows`, the client waits for the state.
+/// The first frame, which identifies the instance. With `state_follows`, the client waits for the
+/// state.
 #[must_use]
 pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
     #[derive(Serialize)]
@@ -104,6 +110,7 @@ pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
         #[serde(rename = "stateFollows", skip_serializing_if = "std::ops::Not::not")]
         state_follows: bool,
     }
+
     Json::of(&Identity {
         r#type: "cf_agent_identity",
         name,
@@ -122,7 +129,8 @@ pub fn state(value: &Json) -> Json {
     ])
 }
 
-/// Whether a frame is a state beyond [`LARGE_STATE_BYTES`]. The SDK's own server writes the type last.
+/// Whether a frame is a state beyond [`LARGE_STATE_BYTES`]. The SDK's own server writes the type
+/// last.
 #[must_use]
 pub fn is_large_state(text: &str) -> bool {
     text.len() > LARGE_STATE_BYTES
@@ -187,6 +195,7 @@ pub fn nothing_to_resume(probe: Option<&str>) -> Json {
         #[serde(rename = "probeId", skip_serializing_if = "Option::is_none")]
         probe: Option<&'a str>,
     }
+
     Json::of(&Idle {
         r#type: "cf_agent_stream_resume_none",
         reason: "idle",
@@ -220,6 +229,7 @@ mod tests {
                 prefixed,
             })
         };
+
         assert_eq!(
             read(r#"{"state":{"n":1},"type":"cf_agent_state"}"#),
             write(r#"{"n":1}"#, false)
@@ -228,6 +238,7 @@ mod tests {
             read(r#"{"type":"cf_agent_state","state":null}"#),
             write("null", false)
         );
+
         assert_eq!(
             read(r#"cf_agent_state:{"type":"cf_agent_state","state":[]}"#),
             write("[]", true)
@@ -236,6 +247,7 @@ mod tests {
             read(r#"{"type":"cf_agent_st\u0061te","\ud800":0,"state":2,"state":3}"#),
             write("3", false)
         );
+
         let call = Some(ClientFrame::Call {
             id: "7".into(),
             method: "add".into(),
@@ -245,6 +257,7 @@ mod tests {
             read(r#"{"args":[1,2],"id":"7","method":"add","type":"rpc"}"#),
             call
         );
+
         let resume = r#"{"type":"cf_agent_stream_resume_request","probeId":"p"}"#;
         assert_eq!(
             read(resume),
@@ -286,6 +299,7 @@ mod tests {
             text(result("7", None, true)),
             r#"{"type":"rpc","id":"7","success":true,"done":true}"#
         );
+
         assert_eq!(
             text(result("7", Some(&json("null")), false)),
             r#"{"type":"rpc","id":"7","success":true,"done":false,"result":null}"#
@@ -294,6 +308,7 @@ mod tests {
             text(failure("7", "no\n")),
             r#"{"type":"rpc","id":"7","success":false,"error":"no\n"}"#
         );
+
         assert_eq!(
             prefixed_state(&json("1")),
             r#"cf_agent_state:{"type":"cf_agent_state","state":1}"#

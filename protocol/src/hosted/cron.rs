@@ -1,7 +1,7 @@
 //! Cron expressions, read as Cloudflare's Agents SDK reads them (npm `cron-schedule`).
 //!
-//! Each field is rewritten as a plain list for `croner`, which finds the next run. A field with one of croner's own
-//! forms, such as `L` or `5#2`, is left as it is.
+//! Each field is rewritten as a plain list for `croner`, which finds the next run. A field with one
+//! of croner's own forms, such as `L` or `5#2`, is left as it is.
 
 use std::collections::BTreeSet;
 
@@ -77,8 +77,8 @@ impl Field {
         (first <= last).then(|| (first..=last).step_by(step).collect())
     }
 
-    /// A field with all its values becomes `*`, so that a full day field leaves the choice to the weekday field, and
-    /// vice versa.
+    /// A field with all its values becomes `*`, so that a full day field leaves the choice to the
+    /// weekday field, and vice versa.
     fn as_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
         let items: Vec<_> = text
@@ -89,6 +89,7 @@ impl Field {
         if (self.min..=self.max).all(|value| values.contains(&canonical(value))) {
             return Some("*".into());
         }
+
         Some(
             values
                 .iter()

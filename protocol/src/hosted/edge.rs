@@ -1,5 +1,6 @@
-//! A client's state on the node that holds its socket, as a pure state machine. It keeps the client's profile and
-//! unfinished events, so the socket stays open when the instance moves to another node.
+//! A client's state on the node that holds its socket, as a pure state machine. It keeps the
+//! client's profile and unfinished events, so the socket stays open when the instance moves to
+//! another node.
 
 use std::collections::VecDeque;
 
@@ -85,6 +86,7 @@ impl Edge {
         if self.is_closed && matches!(event, Event::Message(_)) {
             return None;
         }
+
         self.seqs += 1;
         self.unfinished_bytes += event.weight();
         let numbered = Numbered {
@@ -109,12 +111,14 @@ impl Edge {
             .collect()
     }
 
-    /// Whether to read from the socket. The limits apply while the owner's pause is in transit or there is no owner.
+    /// Whether to read from the socket. The limits apply while the owner's pause is in transit or
+    /// there is no owner.
     #[must_use]
     pub fn may_read(&self, limits: &Limits) -> bool {
         !self.is_paused
             && self.unfinished.len() < limits.hosted_queue_events_max
-            // While the handler of one large message runs, the message that cancels it must get through.
+            // While the handler of one large message runs, the message that cancels it must get
+            // through.
             && self.unfinished_bytes < limits.hosted_queue_bytes_max.saturating_add(self.first_bytes())
     }
 
@@ -157,10 +161,12 @@ impl Edge {
             }
             ToEdge::Gone => {}
         }
+
         None
     }
 
-    /// The owner is lost. Nobody knows which of the unfinished events have run, so all count as interrupted.
+    /// The owner is lost. Nobody knows which of the unfinished events have run, so all count as
+    /// interrupted.
     pub fn owner_lost(&mut self) -> Vec<ToSocket> {
         let mut out = Vec::new();
         let mut has_lost_message = self.profile.reset;
@@ -171,6 +177,7 @@ impl Edge {
             let Event::Message(body) = &numbered.event else {
                 return true;
             };
+
             match body.as_text().filter(|_| !raw).and_then(client::read) {
                 Some(ClientFrame::Call { id, .. }) => {
                     out.push(ToSocket::Write(
@@ -181,8 +188,10 @@ impl Edge {
                 Some(ClientFrame::Write { .. } | ClientFrame::Resume { .. }) => {}
                 None => has_lost_message |= !again,
             }
+
             true
         });
+
         if has_lost_message {
             out.push(self.close(1012, client::MESSAGE_LOST.into()));
         }

@@ -35,7 +35,8 @@ impl From<Json> for Body {
 }
 
 impl Body {
-    /// Prefers text, which is cheaper for hosts, if the bytes are UTF-8 and fit a frame even when fully escaped.
+    /// Prefers text, which is cheaper for hosts, if the bytes are UTF-8 and fit a frame even when
+    /// fully escaped.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {

@@ -1,4 +1,5 @@
-//! Frames between a host and the server: one JSON object per text message. Unknown fields are ignored.
+//! Frames between a host and the server: one JSON object per text message. Unknown fields are
+//! ignored.
 //!
 //! [`read`] parses a host's frames; [`event`] encodes an instance's events.
 

@@ -1,7 +1,8 @@
 //! An instance's lifecycle on its owner node, as a pure state machine.
 //!
-//! The instance sleeps until an event arrives. The owner then finds a host, claims the next epoch and sends the host
-//! the stored state. Every failure is handled by restarting from that state, so no other coordination is needed.
+//! The instance sleeps until an event arrives. The owner then finds a host, claims the next epoch
+//! and sends the host the stored state. Every failure is handled by restarting from that state, so
+//! no other coordination is needed.
 
 mod clients;
 mod dispatch;
@@ -83,7 +84,8 @@ pub enum Effect {
     Store(Job),
     /// Call another agent. Carries the start and request numbers.
     Call(u64, u64, Box<Call>),
-    /// Close a client's socket, even if its node reconnects only later: the agent's code is told that it left.
+    /// Close a client's socket, even if its node reconnects only later: the agent's code is told
+    /// that it left.
     Expel(NodeKey, u64),
 }
 
@@ -110,8 +112,8 @@ struct Run {
     state: Option<Json>,
     /// Events in flight on the host, by number.
     sent: BTreeMap<u64, Waiting>,
-    /// The events in `sent` whose answer has begun. An answer may go on for hours, so these leave their slots to other
-    /// events.
+    /// The events in `sent` whose answer has begun. An answer may go on for hours, so these leave
+    /// their slots to other events.
     streaming: BTreeSet<u64>,
     numbers: u64,
     held: UnappliedFrames,
@@ -254,6 +256,7 @@ impl Instance {
                 self.run_client_deadlines();
             }
         }
+
         self.go_on();
         std::mem::take(&mut self.out)
     }
@@ -289,6 +292,7 @@ impl Instance {
         if self.placement.is_none() && !self.is_owner {
             self.hand_over();
         }
+
         self.resolve_doubt();
         self.start_if_needed();
         self.dispatch();

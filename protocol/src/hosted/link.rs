@@ -1,5 +1,5 @@
-//! One end of a host's resumable link. Each end counts received frames and buffers sent ones until they are
-//! acknowledged, so a reconnect neither loses nor duplicates a frame.
+//! One end of a host's resumable link. Each end counts received frames and buffers sent ones until
+//! they are acknowledged, so a reconnect neither loses nor duplicates a frame.
 
 use std::collections::VecDeque;
 
@@ -71,6 +71,7 @@ impl Link {
         if got < self.acked || got > self.acked + self.unacked.len() as u64 {
             return false;
         }
+
         while self.acked < got {
             self.acked += 1;
             self.unacked_bytes -= self
@@ -79,6 +80,7 @@ impl Link {
                 .map_or(0, |frame| frame.as_bytes().len());
             self.written = self.written.saturating_sub(1);
         }
+
         true
     }
 
@@ -114,6 +116,7 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
+
         let mut one = Link::default();
         let mut other = Link::default();
         let mut under_way = VecDeque::new();
@@ -149,6 +152,7 @@ mod tests {
                 }
             }
         }
+
         assert!(arrived.iter().copied().eq(0..2_000));
     }
 

@@ -1,11 +1,13 @@
 //! Hosted agents: stateful agents whose code runs in separate processes.
 //!
-//! A user writes a **class**. Each class has any number of **instances**, each with a name, state and clients. A
-//! **host** is a process that runs the code. Up to three nodes take part: the **edge** holds a client's socket, the
-//! **owner** orders and queues the instance's events, and a third holds the host's link.
+//! A user writes a **class**. Each class has any number of **instances**, each with a name, state
+//! and clients. A **host** is a process that runs the code. Up to three nodes take part: the
+//! **edge** holds a client's socket, the **owner** orders and queues the instance's events, and a
+//! third holds the host's link.
 //!
 //! # Layout
-//! * [`names`], [`event`], [`timer`]: an instance's name, events and scheduled methods (with `cron`)
+//! * [`names`], [`event`], [`timer`]: an instance's name, events and scheduled methods (with
+//!   `cron`)
 //! * [`client`]: the client protocol; [`edge`]: a client's state on its own node
 //! * [`frame`]: the host protocol; [`link`]: ordered, exactly-once delivery across reconnects
 //! * [`instance`]: the lifecycle; [`storage`]: its store operations
@@ -35,6 +37,6 @@ pub const TAG_CHARS_MAX: usize = 256;
 pub const PAGE_BYTES: usize = 4_096;
 /// Maximum depth of nested calls between agents.
 pub const LEVELS_MAX: u8 = 8;
-/// How often an event may be interrupted before it is dropped: it may be what crashes the hosts, with all their
-/// instances.
+/// How often an event may be interrupted before it is dropped: it may be what crashes the hosts,
+/// with all their instances.
 pub const INTERRUPTIONS_MAX: u8 = 5;

@@ -27,8 +27,8 @@ impl std::fmt::Display for Key {
     }
 }
 
-/// Normalises a class name to its URL form: `ChatAgent` becomes `chat-agent`. Newer clients apply the same rule
-/// themselves; older ones send the name unchanged.
+/// Normalises a class name to its URL form: `ChatAgent` becomes `chat-agent`. Newer clients apply
+/// the same rule themselves; older ones send the name unchanged.
 #[must_use]
 pub fn class(name: &str) -> Option<SmolStr> {
     let is_name = !name.is_empty()
@@ -44,6 +44,7 @@ fn kebab(name: &str) -> String {
     if name == name.to_uppercase() && name != name.to_lowercase() {
         return name.to_lowercase().replace('_', "-");
     }
+
     let mut out = String::with_capacity(name.len() + 4);
     for letter in name.chars() {
         match letter {
@@ -52,6 +53,7 @@ fn kebab(name: &str) -> String {
             letter => out.push(letter),
         }
     }
+
     let out = if name.starts_with(|first: char| first.is_ascii_uppercase()) {
         &out[1..]
     } else {
@@ -84,6 +86,7 @@ mod tests {
         ] {
             assert_eq!(class(written).as_deref(), Some(expected), "{written}");
         }
+
         for written in ["", "a b", "a/b", "a.b", "-", "\u{0}", &"a".repeat(129)] {
             assert_eq!(class(written), None, "{written:?}");
         }

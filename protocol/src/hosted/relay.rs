@@ -1,5 +1,5 @@
-//! Messages between the edge, the owner and the host's node, also used when these are one node. The numbers of clients,
-//! requests and starts are random, so they do not collide between nodes.
+//! Messages between the edge, the owner and the host's node, also used when these are one node. The
+//! numbers of clients, requests and starts are random, so they do not collide between nodes.
 
 use std::borrow::Cow;
 
@@ -89,14 +89,15 @@ impl From<Event> for Inquiry {
 pub enum ToEdge {
     /// The updated profile, kept for the next owner.
     Profile(Box<Profile>),
-    /// The event with this seq has finished. Carries a call's final reply, so that either the owner or the edge answers
-    /// the call, never both.
+    /// The event with this seq has finished. Carries a call's final reply, so that either the owner
+    /// or the edge answers the call, never both.
     Ended(u64, Option<Body>),
     /// Pauses or resumes reading from the socket.
     Pause(bool),
     /// Closes the socket with this code and reason.
     Close(u16, String),
-    /// The owner released the instance. Of the unfinished events, only those with these seqs may have run.
+    /// The owner released the instance. Of the unfinished events, only those with these seqs may
+    /// have run.
     Moved(Vec<u64>),
     /// The owner has dropped the client.
     Gone,
@@ -173,7 +174,8 @@ pub struct Offer {
     pub user: Option<UserId>,
     pub credential: CredentialId,
     pub classes: Vec<Class>,
-    /// The classes with `Access::Owner`. In `classes` they have `Access::Credential`, which older nodes can read.
+    /// The classes with `Access::Owner`. In `classes` they have `Access::Credential`, which older
+    /// nodes can read.
     #[serde(default)]
     pub owner_only: Vec<SmolStr>,
     /// Maximum instances.
@@ -215,7 +217,8 @@ pub enum HostNews {
 pub enum Handover {
     /// The asked node holds nothing, and its clients have joined the requesting node.
     Done,
-    /// The asked node does not yet see the requester as the owner, or its clients are joined elsewhere.
+    /// The asked node does not yet see the requester as the owner, or its clients are joined
+    /// elsewhere.
     Behind,
     /// The asked node is waiting for running handlers to finish.
     Stopping,

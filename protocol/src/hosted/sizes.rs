@@ -1,4 +1,5 @@
-//! The configurable sizes. A host is told them, so that the offending code gets the error and not the whole link.
+//! The configurable sizes. A host is told them, so that the offending code gets the error and not
+//! the whole link.
 
 use super::PAGE_BYTES;
 use crate::limits::Limits;

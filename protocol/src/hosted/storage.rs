@@ -1,5 +1,5 @@
-//! An instance's store operations. Only one is in flight at a time, which keeps them in order, and every write is
-//! fenced by its epoch.
+//! An instance's store operations. Only one is in flight at a time, which keeps them in order, and
+//! every write is fenced by its epoch.
 
 use std::collections::BTreeMap;
 

@@ -113,6 +113,7 @@ impl Timer {
             queue,
             ..
         } = wish;
+
         let id = named.unwrap_or(id);
         let no_payload = payload.is_none();
         let payload = payload.unwrap_or_else(Json::null);
@@ -124,11 +125,13 @@ impl Timer {
                 "a timer's name and method name must each have 1 to {NAME_BYTES_MAX} bytes"
             ));
         }
+
         if payload.as_bytes().len() > PAYLOAD_BYTES_MAX {
             return Err(format!(
                 "a timer's payload must be at most {PAYLOAD_BYTES_MAX} bytes"
             ));
         }
+
         let at = match (at, after_s, every_s, cron.as_deref()) {
             (None, None, None, None) if queue => now.unix_ms(),
             (Some(at), None, None, None) => whole_ms(at),
@@ -149,12 +152,14 @@ impl Timer {
                 );
             }
         };
+
         let attempts = attempts.unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
         let pause_ms = wish.pause_ms.unwrap_or(PAUSE_MS).min(PAUSE_LIMIT_MS);
         let pause_max_ms = wish
             .pause_max_ms
             .unwrap_or(PAUSE_MAX_MS)
             .clamp(pause_ms, PAUSE_LIMIT_MS);
+
         Ok(Self {
             id,
             call,
@@ -186,8 +191,8 @@ impl Timer {
         self.every_s.is_some() || self.cron.is_some()
     }
 
-    /// Deduplication key: equal for the same call on the same schedule. It omits a one-off timer's time, which code
-    /// that sets the timer at every start would recompute.
+    /// Deduplication key: equal for the same call on the same schedule. It omits a one-off timer's
+    /// time, which code that sets the timer at every start would recompute.
     #[must_use]
     pub fn likeness(&self) -> Hash {
         let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];
@@ -242,6 +247,7 @@ mod tests {
             0,
             "what is overdue runs at once"
         );
+
         for wrong in [
             "{}",
             r#"{"call":"a"}"#,
@@ -279,6 +285,7 @@ mod tests {
             one,
             like(r#"{"call":"a","cron":"* * * * * ","payload":null}"#)
         );
+
         assert_ne!(one, like(r#"{"call":"a","cron":"* * * * *","payload":1}"#));
         assert_ne!(
             like(r#"{"call":"a","every_s":1}"#),

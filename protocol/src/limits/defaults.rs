@@ -8,7 +8,8 @@ const MIB: usize = 1024 * KIB;
 const DAY_MS: u64 = 86_400_000;
 /// Room for what surrounds a document in a request or a message.
 const ENVELOPE_BYTES: usize = MIB;
-/// The largest input that an event about a task repeats; see [`crate::tasks::record::Task::input_omitted`].
+/// The largest input that an event about a task repeats; see
+/// [`crate::tasks::record::Task::input_omitted`].
 pub const REPEATED_INPUT_BYTES_MAX: usize = 2 * MIB;
 
 impl Default for Limits {
@@ -216,8 +217,9 @@ impl Limits {
             .saturating_mul(self.questions_per_wait_max)
     }
 
-    /// Adjusts the limits that are still at their defaults to those that were changed, so that one setting is enough to
-    /// carry a larger document, and a rate that was set applies to every agent.
+    /// Adjusts the limits that are still at their defaults to those that were changed, so that one
+    /// setting is enough to carry a larger document, and a rate that was set applies to every
+    /// agent.
     pub fn follow_changes(&mut self) {
         let usual = Self::default();
         macro_rules! follow {
@@ -227,6 +229,7 @@ impl Limits {
                 }
             )*};
         }
+
         macro_rules! inherit {
             ($($owned:ident = $field:ident;)*) => {$(
                 if self.$field != usual.$field {
@@ -234,6 +237,7 @@ impl Limits {
                 }
             )*};
         }
+
         inherit! {
             owned_requests_per_credential = requests_per_credential;
             owned_streams_per_credential_max = streams_per_credential_max;
@@ -241,6 +245,7 @@ impl Limits {
             owned_chunks_per_stream = chunks_per_stream;
             owned_chunks_per_agent = chunks_per_agent;
         }
+
         let documents = [
             self.task_document_bytes_max,
             self.task_checkpoint_bytes_max,
@@ -256,6 +261,7 @@ impl Limits {
                 .saturating_add(self.chunk_metadata_bytes_max),
             self.task_channel_chunk_bytes_max.saturating_mul(4) / 3,
         ];
+
         let request = documents
             .into_iter()
             .fold(usual.task_document_bytes_max, usize::max)
@@ -265,6 +271,7 @@ impl Limits {
             .hosted_message_bytes_max
             .saturating_mul(2)
             .saturating_add(ENVELOPE_BYTES);
+
         // Hosted agents wait for room in a queue, so it need not hold several of their frames.
         let queue_for = |message: usize| {
             if message == hosted_frame {
@@ -275,6 +282,7 @@ impl Limits {
                 message.saturating_mul(4)
             }
         };
+
         // A queue that was made smaller must still hold one message.
         let queues = [
             (
@@ -286,6 +294,7 @@ impl Limits {
                 usual.cluster_redis_queue_bytes_max,
             ),
         ];
+
         let changed = queues.into_iter().filter(|(set, usual)| set != usual);
         let room = changed
             .map(|(set, _)| set.saturating_sub(self.cluster_window_bytes_max).max(MIB))
@@ -330,6 +339,7 @@ mod tests {
             [large.http_body_bytes_max, large.message_bytes_max],
             [33 * MIB, MIB]
         );
+
         assert!(
             large.cluster_message_bytes_max > 34 * MIB && large.cluster_outbox_bytes_max > 68 * MIB
         );
@@ -338,6 +348,7 @@ mod tests {
             narrow.cluster_message_bytes_max + narrow.cluster_window_bytes_max,
             5 * MIB
         );
+
         let slow = Rate::per_second(5, 5);
         assert_eq!(
             followed(|limits| limits.chunks_per_stream = slow).owned_chunks_per_stream,

@@ -1,7 +1,8 @@
-//! Estimates an amount in the store, such as an owner's bytes, so that a limit on it needs no counter row.
+//! Estimates an amount in the store, such as an owner's bytes, so that a limit on it needs no
+//! counter row.
 //!
-//! Counting rows takes linear time. A node therefore adds what it admits to its last count, and counts again when that
-//! count has expired or the limit is near. All times are monotonic.
+//! Counting rows takes linear time. A node therefore adds what it admits to its last count, and
+//! counts again when that count has expired or the limit is near. All times are monotonic.
 
 /// The pause after a count, as a multiple of the count's duration.
 const PAUSE_PER_COUNT: u64 = 10;
@@ -38,7 +39,8 @@ impl Estimate {
         self.total() + more <= limit
     }
 
-    /// Whether adding `more` would use over a quarter of the room that the last count left. Other nodes use the same room.
+    /// Whether adding `more` would use over a quarter of the room that the last count left. Other
+    /// nodes use the same room.
     #[must_use]
     pub const fn is_near(&self, more: u64, limit: u64) -> bool {
         self.added + more > limit.saturating_sub(self.counted) / 4

@@ -1,5 +1,5 @@
-//! Every bound on what a peer can make the node hold or do, each named with its unit. All are configurable under
-//! `[limits]`.
+//! Every bound on what a peer can make the node hold or do, each named with its unit. All are
+//! configurable under `[limits]`.
 
 mod defaults;
 mod document;

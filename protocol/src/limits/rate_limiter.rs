@@ -124,6 +124,7 @@ impl TokenBucket {
         if gained == 0 {
             return;
         }
+
         let gained = i64::try_from(gained).unwrap_or(i64::MAX);
         self.milli_tokens = self
             .milli_tokens
@@ -148,6 +149,7 @@ mod tests {
             (bucket.remaining(rate, 0), bucket.take(rate, 1, 0)),
             (0, Err(600))
         );
+
         assert_eq!(bucket.take(rate, 1, 600), Ok(()));
         bucket.charge(rate, u32::MAX, 600);
         assert_eq!(
@@ -181,7 +183,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the arrival times: never more than burst + rate × elapsed, and waiting as told always helps.
+        /// Whatever the arrival times: never more than burst + rate × elapsed, and waiting as told
+        /// always helps.
         #[test]
         fn never_gives_more_than_the_rate(steps in proptest::collection::vec((0_u64..50, 1_u32..5), 1..200)) {
             let rate = Rate::per_second(100, 20);

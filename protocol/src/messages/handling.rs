@@ -10,7 +10,8 @@ use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
 use crate::tasks::triggered::TriggeredTask;
 
-/// A longer error is shortened. `limits.message_reason_chars_max` applies only to reasons in requests, which can be refused.
+/// A longer error is shortened. `limits.message_reason_chars_max` applies only to reasons in
+/// requests, which can be refused.
 const REASON_CHARS_MAX: usize = 500;
 
 /// The task for a message, if its recipient has a handler for it. The two have the same id.
@@ -45,6 +46,7 @@ pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
         .trigger
         .filter(|trigger| ended_at < trigger.expires_at)?
         .message_id?;
+
     let reason = match task.status {
         TaskStatus::Completed => return Some((message, Verdict::Acknowledged)),
         TaskStatus::Cancelled => Some("the handler was cancelled".into()),

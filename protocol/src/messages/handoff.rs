@@ -1,14 +1,16 @@
 //! Handoffs: passing a task to another agent with a `task_handoff` message.
 //!
-//! A task is created with each handoff. The handoff stores only the recipient's answer and derives the rest of its
-//! state from that task, whoever ends it. If the sender cancels or reassigns the task, the handoff has failed.
+//! A task is created with each handoff. The handoff stores only the recipient's answer and derives
+//! the rest of its state from that task, whoever ends it. If the sender cancels or reassigns the
+//! task, the handoff has failed.
 //!
 //! * The price is always held, so a sender without an account has insufficient balance.
-//! * `task_id` copies capability and input, but not the original client's maximum price. If `task` is given too, it
-//!   supplies the content and `task_id` only names the parent.
+//! * `task_id` copies capability and input, but not the original client's maximum price. If `task`
+//!   is given too, it supplies the content and `task_id` only names the parent.
 //! * `task_id` and `parent_task_id` must be the sender's tasks; other tasks look nonexistent.
 //! * The recipient's capabilities are verified (`check_recipient`). For ordinary tasks that takes
-//!   `tasks.verify_capabilities`, which is off by default because many clients use the capability as a free-form label.
+//!   `tasks.verify_capabilities`, which is off by default because many clients use the capability
+//!   as a free-form label.
 
 use serde::{Deserialize, Serialize};
 
@@ -123,6 +125,7 @@ impl Handoff {
         if said_before {
             return Ok(None);
         }
+
         self.must_be(HandoffState::Pending, task)?;
         Ok(Some(match answer {
             Answer::Accept => Self {
@@ -145,6 +148,7 @@ impl Handoff {
             context: Option<&'a Json>,
             context_omitted: bool,
         }
+
         let context_omitted = self
             .context
             .as_ref()
@@ -155,6 +159,7 @@ impl Handoff {
             context,
             context_omitted,
         }));
+
         task.queue
             .iter_mut()
             .for_each(|record| record.handoff = Some(HandoffStage::Accepted));
@@ -213,6 +218,7 @@ impl Handoff {
             #[serde(skip_serializing_if = "Option::is_none")]
             reason: Option<&'a str>,
         }
+
         let state = self.state(task);
         let reason = self.reason.as_deref();
         Json::of(&Update {
@@ -293,6 +299,7 @@ impl HandoffRequest {
                 "must have either a `task_id` field or a `task` field",
             ));
         }
+
         check_capabilities(request.required_capabilities(), limits)
             .map_err(|refusal| refusal.named("payload.required_capabilities"))?;
         Ok(request)
@@ -355,6 +362,7 @@ impl HandoffRequest {
                 ));
             }
         };
+
         let request = TaskRequest {
             provider_agent_id: Some(recipient),
             capability: content.capability,
@@ -363,6 +371,7 @@ impl HandoffRequest {
             price: self.price,
             ..TaskRequest::default()
         };
+
         let in_task = |refusal: Refusal| match refusal.field.clone() {
             Some(field) => refusal.named(format!("payload.task.{field}")),
             None => refusal,
@@ -449,10 +458,12 @@ mod tests {
             accepted_at: Some(at(2)),
             ..open.clone()
         };
+
         let declined = Handoff {
             declined_at: Some(at(2)),
             ..open.clone()
         };
+
         for (status, states) in [
             (TaskStatus::Pending, [Pending, Accepted, Declined]),
             (TaskStatus::InProgress, [Pending, Accepted, Declined]),
@@ -485,6 +496,7 @@ mod tests {
             (accepted.accepted_at, accepted.declined_at),
             (Some(at(5)), None)
         );
+
         assert_eq!(
             accepted.answered(&Answer::Accept, &pending, at(6)),
             Ok(None)
@@ -494,6 +506,7 @@ mod tests {
             (refusal.code, refusal.status),
             (ErrorCode::HandoffNotActive, Some("accepted"))
         );
+
         let declined = handoff().answered(&no, &pending, at(5)).unwrap().unwrap();
         assert_eq!(
             (declined.declined_at, declined.reason.as_deref()),
@@ -503,6 +516,7 @@ mod tests {
             declined.answered(&Answer::Decline(None), &pending, at(6)),
             Ok(None)
         );
+
         assert_eq!(
             declined
                 .answered(&Answer::Accept, &pending, at(6))
@@ -510,6 +524,7 @@ mod tests {
                 .status,
             Some("declined")
         );
+
         let over = task(TaskStatus::Cancelled, agent(2));
         assert_eq!(
             handoff()
@@ -518,6 +533,7 @@ mod tests {
                 .status,
             Some("failed")
         );
+
         assert_eq!(
             accepted.answered(&Answer::Accept, &over, at(6)),
             Ok(None),

@@ -1,19 +1,21 @@
-//! Delivery and retry of one recipient's messages on one node: a window of unacknowledged messages, oldest first, each
-//! with the time of its next push.
+//! Delivery and retry of one recipient's messages on one node: a window of unacknowledged messages,
+//! oldest first, each with the time of its next push.
 //!
-//! A pure state machine: the caller asks for the next [`Step`], runs it against the store and reports the result. A
-//! message is pushed only after the store has counted the push by compare-and-set, which it refuses for a settled
-//! message. Several nodes can therefore serve one recipient, each on its own connections. A message settled during a
-//! store call ([`Mailbox::settle`]) is not pushed, whatever that call returns.
+//! A pure state machine: the caller asks for the next [`Step`], runs it against the store and
+//! reports the result. A message is pushed only after the store has counted the push by
+//! compare-and-set, which it refuses for a settled message. Several nodes can therefore serve one
+//! recipient, each on its own connections. A message settled during a store call
+//! ([`Mailbox::settle`]) is not pushed, whatever that call returns.
 //!
-//! * Delays double with each retry. After the last retry the previous delay applies again (16 s by default), then the
-//!   message fails. A later acknowledgement is still accepted.
+//! * Delays double with each retry. After the last retry the previous delay applies again (16 s by
+//!   default), then the message fails. A later acknowledgement is still accepted.
 //! * A push to a recipient that has reconnected is no retry and restarts the delay.
-//! * A dead connection is detected late, and time offline must not use up retries. So a message fails only if the
-//!   recipient showed activity after the last push ([`Mailbox::heard`]). Otherwise it stays in the window, and is
-//!   requeued as if never pushed when the connection ends ([`Mailbox::unheard`]). Another node with the same recipient
-//!   then starts it over.
-//! * An at-most-once message goes to the connections of whichever node fetches it first, and takes no window slot.
+//! * A dead connection is detected late, and time offline must not use up retries. So a message
+//!   fails only if the recipient showed activity after the last push ([`Mailbox::heard`]).
+//!   Otherwise it stays in the window, and is requeued as if never pushed when the connection ends
+//!   ([`Mailbox::unheard`]). Another node with the same recipient then starts it over.
+//! * An at-most-once message goes to the connections of whichever node fetches it first, and takes
+//!   no window slot.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -35,7 +37,8 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// The acknowledgement timeout after `retries` retries, ±20 % by `chance`. It does not double after the last retry.
+    /// The acknowledgement timeout after `retries` retries, ±20 % by `chance`. It does not double
+    /// after the last retry.
     #[must_use]
     pub fn delay_ms(&self, retries: u32, chance: u8) -> u64 {
         let backoff = Backoff {
@@ -49,7 +52,8 @@ impl Terms {
 /// The caller's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Fetch up to `room` of the oldest messages not in `known`, count their first push, and push them.
+    /// Fetch up to `room` of the oldest messages not in `known`, count their first push, and push
+    /// them.
     Fetch {
         /// Seqs of the in-flight messages.
         known: Vec<u64>,
@@ -133,7 +137,8 @@ impl Mailbox {
         self.heard_ms = self.heard_ms.max(at_ms);
     }
 
-    /// After a disconnect, removes and returns for requeueing the messages with no activity since their last push.
+    /// After a disconnect, removes and returns for requeueing the messages with no activity since
+    /// their last push.
     pub fn unheard(&mut self) -> Vec<Attempt> {
         let heard_ms = self.heard_ms;
         let unheard: Vec<Attempt> = self
@@ -145,9 +150,11 @@ impl Mailbox {
                 retries: flight.retries,
             })
             .collect();
+
         for attempt in &unheard {
             self.drop_flight(attempt.seq);
         }
+
         self.has_more |= !unheard.is_empty();
         unheard
     }
@@ -157,7 +164,8 @@ impl Mailbox {
         self.has_more = true;
     }
 
-    /// Stops pushing an acknowledged, rejected or expired message. Returns whether that makes room for waiting ones.
+    /// Stops pushing an acknowledged, rejected or expired message. Returns whether that makes room
+    /// for waiting ones.
     pub fn settle(&mut self, id: MessageId) -> bool {
         if self.asking {
             self.settled.insert(id);
@@ -182,7 +190,8 @@ impl Mailbox {
             .collect()
     }
 
-    /// Records a replay to a new connection. It counts no retry and restarts the delays, leaving time to acknowledge.
+    /// Records a replay to a new connection. It counts no retry and restarts the delays, leaving
+    /// time to acknowledge.
     pub fn pushed_again(&mut self, seqs: impl Iterator<Item = u64>, now_ms: u64) {
         for seq in seqs {
             if let Some(flight) = self.under_way.get_mut(&seq) {
@@ -202,6 +211,7 @@ impl Mailbox {
         if now_ms < self.paused_until_ms {
             return Step::Wait(Some(self.paused_until_ms));
         }
+
         let heard_ms = self.heard_ms;
         let due = |flight: &UnackedPush| flight.due_ms <= now_ms;
         let is_last = |flight: &UnackedPush| flight.retries >= RETRIES_MAX;
@@ -212,9 +222,11 @@ impl Mailbox {
             .map(|(seq, _)| *seq)
             .take(DUE_AT_ONCE)
             .collect();
+
         if !over.is_empty() {
             return self.ask(Step::Fail(over));
         }
+
         let again: Vec<Attempt> = self
             .under_way
             .iter()
@@ -225,9 +237,11 @@ impl Mailbox {
             })
             .take(DUE_AT_ONCE)
             .collect();
+
         if !again.is_empty() {
             return self.ask(Step::Retry(again));
         }
+
         let room = self.terms.window.saturating_sub(self.under_way.len());
         if self.has_more && room > 0 {
             // Messages that arrive later set this again.
@@ -235,6 +249,7 @@ impl Mailbox {
             let known = self.under_way.keys().copied().collect();
             return self.ask(Step::Fetch { known, room });
         }
+
         // Messages still due are out of retries, and fail only after activity from the recipient.
         let look_again_ms = now_ms.saturating_add(self.terms.first_delay_ms.max(1));
         let next = |flight: &UnackedPush| {
@@ -252,8 +267,8 @@ impl Mailbox {
         step
     }
 
-    /// Reports the result of a [`Step::Fetch`]; `full` means there may be more. Returns the indexes in `found` to push.
-    /// `jitter` returns a random byte.
+    /// Reports the result of a [`Step::Fetch`]; `full` means there may be more. Returns the indexes
+    /// in `found` to push. `jitter` returns a random byte.
     pub fn fetched(
         &mut self,
         found: &[CountedPush],
@@ -265,8 +280,8 @@ impl Mailbox {
         self.take(found, now_ms, jitter)
     }
 
-    /// Reports the result of a [`Step::Retry`]: `found` were counted, by this node or another, and the rest are
-    /// settled. Returns the indexes to push, like [`Self::fetched`].
+    /// Reports the result of a [`Step::Retry`]: `found` were counted, by this node or another, and
+    /// the rest are settled. Returns the indexes to push, like [`Self::fetched`].
     pub fn retried(
         &mut self,
         asked: &[Attempt],
@@ -313,6 +328,7 @@ impl Mailbox {
                 self.drop_flight(counted.seq);
                 continue;
             }
+
             pushed.push(at);
             if counted.is_open {
                 let due_ms = now_ms.saturating_add(self.terms.delay_ms(counted.retries, jitter()));
@@ -326,6 +342,7 @@ impl Mailbox {
                 self.places.insert(counted.id, counted.seq);
             }
         }
+
         self.answered();
         pushed
     }

@@ -1,5 +1,5 @@
-//! Messages between agents: the send request, the stored record, its states and its views. [`kinds`] validates the
-//! payloads of the built-in types.
+//! Messages between agents: the send request, the stored record, its states and its views.
+//! [`kinds`] validates the payloads of the built-in types.
 
 pub mod kinds;
 
@@ -110,6 +110,7 @@ impl Verdict {
         if reason.as_ref().is_none_or(fits) {
             return Ok(Self::Rejected(reason.filter(|reason| !reason.is_empty())));
         }
+
         let message = format!(
             "must have at most {chars_max} characters, and must not contain control characters"
         );
@@ -231,6 +232,7 @@ impl Message {
             #[serde(skip_serializing_if = "Option::is_none")]
             notice: Option<bool>,
         }
+
         Json::of(&Push {
             id: self.id,
             kind: &self.kind,
@@ -372,6 +374,7 @@ impl MessageRequest {
                 "printable characters",
             ));
         }
+
         if self.payload.as_bytes().len() > limits.message_payload_bytes_max {
             return Err(limit!(limits, message_payload_bytes_max).passed_by(
                 ErrorCode::InvalidPayload,
@@ -379,12 +382,15 @@ impl MessageRequest {
                 "bytes of JSON",
             ));
         }
+
         if self.payload.as_bytes().first() != Some(&b'{') {
             return invalid("payload", "must be an object".to_owned());
         }
+
         if let Some(key) = &self.dedup_key {
             check_key(key, limits)?;
         }
+
         let is_signature =
             |text: &String| text.len() <= SIGNATURE_BYTES_MAX && !text.contains('\0');
         if !self.signature.as_ref().is_none_or(is_signature) {
@@ -394,6 +400,7 @@ impl MessageRequest {
                 "must have 64 bytes",
             ));
         }
+
         kinds::check(&self.kind, &self.payload)
     }
 
@@ -446,6 +453,7 @@ impl MessageRequest {
             Option<Guarantee>,
             Option<&'a str>,
         );
+
         let body = Body(
             from,
             self.to_agent_id,
@@ -505,6 +513,7 @@ mod tests {
         for kind in [String::new(), "x".repeat(65), "a\nb".into()] {
             assert_eq!(field(MessageRequest { kind, ..with("") }), "type");
         }
+
         assert_eq!(
             MessageRequest {
                 kind: "é".repeat(64),
@@ -513,6 +522,7 @@ mod tests {
             .check(&limits),
             Ok(())
         );
+
         for payload in ["[]", "null", "7", "\"x\""] {
             assert_eq!(
                 field(MessageRequest {
@@ -522,6 +532,7 @@ mod tests {
                 "payload"
             );
         }
+
         let long = format!("{{\"a\":\"{}\"}}", "x".repeat(256 * 1024 - 8));
         assert_eq!(long.len(), 256 * 1024);
         assert_eq!(
@@ -532,6 +543,7 @@ mod tests {
             .check(&limits),
             Ok(())
         );
+
         let longer = format!(" {long}").replace(" {", "{ ");
         assert_eq!(
             field(MessageRequest {
@@ -540,6 +552,7 @@ mod tests {
             }),
             "payload"
         );
+
         for key in ["", &"k".repeat(129), "a\u{0}"] {
             assert_eq!(
                 field(MessageRequest {
@@ -570,6 +583,7 @@ mod tests {
             with("").guarantee_under(Version::GUARANTEED),
             Ok(AtLeastOnce)
         );
+
         let keyed = with(r#","dedup_key":"k""#);
         assert_eq!(keyed.guarantee_under(Version::CORE), Ok(AtMostOnce));
         assert_eq!(
@@ -577,16 +591,19 @@ mod tests {
             Ok(ExactlyOnce),
             "whoever names it means it"
         );
+
         let named = with(r#","dedup_key":"k","delivery_guarantee":"at_least_once""#);
         assert_eq!(named.guarantee_under(Version::SIGNED), Ok(AtLeastOnce));
         let once = with(r#","delivery_guarantee":"exactly_once""#);
         assert_eq!(once.guarantee_under(Version::SIGNED), Ok(ExactlyOnce));
         let refused = once.guarantee_under(Version::CORE).unwrap_err();
         assert_eq!(refused.field.unwrap(), "delivery_guarantee");
+
         let most = with(r#","delivery_guarantee":"at_most_once""#);
         for version in Version::SPOKEN {
             assert_eq!(most.guarantee_under(version), Ok(AtMostOnce));
         }
+
         assert_eq!(
             with(r#","protocol_version":"1.1.0""#).version(),
             Ok(Some(Version::GUARANTEED))
@@ -601,6 +618,7 @@ mod tests {
         let of = |request: &MessageRequest| request.fingerprint(from);
         let first = with("");
         assert_eq!(of(&first), of(&with("")));
+
         // A signature may be made anew.
         assert_eq!(
             of(&first),
@@ -609,6 +627,7 @@ mod tests {
                 ..first.clone()
             })
         );
+
         for other in [
             MessageRequest {
                 payload: "{\"a\":2}".parse_json(),
@@ -633,6 +652,7 @@ mod tests {
         ] {
             assert_ne!(of(&first), of(&other), "{other:?}");
         }
+
         assert_ne!(of(&first), first.fingerprint(first.to_agent_id));
         let keyed = with(r#","dedup_key":"k""#);
         let said = MessageRequest {

@@ -1,8 +1,8 @@
-//! The double-entry ledger, in integer micro-units. Every movement of money is one entry whose postings sum to zero.
-//! Its operation name is unique, so it cannot be applied twice.
+//! The double-entry ledger, in integer micro-units. Every movement of money is one entry whose
+//! postings sum to zero. Its operation name is unique, so it cannot be applied twice.
 //!
-//! This module defines each operation's postings; the store applies them in the transaction of the change they belong
-//! to.
+//! This module defines each operation's postings; the store applies them in the transaction of the
+//! change they belong to.
 
 mod paid;
 
@@ -224,6 +224,7 @@ impl Entry {
                 delta: Delta(*micros),
             });
         }
+
         postings.sort_by_key(|posting| posting.account.key());
         postings.dedup_by(|next, kept| {
             let is_same = next.account.key() == kept.account.key();
@@ -232,6 +233,7 @@ impl Entry {
             }
             is_same
         });
+
         postings.retain(|posting| posting.delta.0 != 0);
         Self {
             id: entry_id(at, &operation),

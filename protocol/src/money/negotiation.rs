@@ -1,13 +1,15 @@
 //! Negotiations: two agents exchange signed offers until one accepts the mean of their latest ones.
 //!
-//! [`Negotiation`] is the whole state and [`Negotiation::decide`] applies a command. Pure: time, ids and the server's
-//! key are arguments.
+//! [`Negotiation`] is the whole state and [`Negotiation::decide`] applies a command. Pure: time,
+//! ids and the server's key are arguments.
 //!
-//! * A party's key is pinned at the start, or at its first signed move if it had none, so a recorded statement stays
-//!   valid. A negotiation is short (30 minutes by default), so a replaced key does not linger.
-//! * Only an otherwise valid offer beyond the round limit ends a negotiation, so bad signatures cannot.
-//! * A repeated offer changes nothing. A repeated acceptance is refused with `session_not_open`, which the service
-//!   replaces with the agreement if the request has a key.
+//! * A party's key is pinned at the start, or at its first signed move if it had none, so a
+//!   recorded statement stays valid. A negotiation is short (30 minutes by default), so a replaced
+//!   key does not linger.
+//! * Only an otherwise valid offer beyond the round limit ends a negotiation, so bad signatures
+//!   cannot.
+//! * A repeated offer changes nothing. A repeated acceptance is refused with `session_not_open`,
+//!   which the service replaces with the agreement if the request has a key.
 
 pub mod agreement;
 mod opening;
@@ -324,6 +326,7 @@ impl Negotiation {
         else {
             return None;
         };
+
         self.offers.iter().find(|offer| {
             (&offer.agent_id, &offer.amount, &offer.signature) == (by, amount, signature)
         })
@@ -428,21 +431,25 @@ impl Negotiation {
                 };
             }
         };
+
         let Some(side) = self.side_of(by) else {
             return Step::refused(ErrorCode::Forbidden);
         };
+
         if self.offer_of(command).is_some() {
             return Step {
                 change: self.is_due(now).then(|| self.expired(now)),
                 answer: Ok(()),
             };
         }
+
         if self.is_due(now) {
             return Step {
                 change: Some(self.expired(now)),
                 answer: Err(ErrorCode::SessionExpired.into()),
             };
         }
+
         match self.status {
             Status::Open => {}
             Status::Expired => return Step::refused(ErrorCode::SessionExpired),
@@ -453,6 +460,7 @@ impl Negotiation {
                 ));
             }
         }
+
         match command {
             Command::Offer {
                 after_round: Some(round),
@@ -533,6 +541,7 @@ impl Negotiation {
             Ok(key) => key,
             Err(refusal) => return Step::refused(refusal),
         };
+
         // Checked last, so that only an otherwise valid offer ends the negotiation.
         if self.offers.len() >= settings.rounds_max {
             let answer = Err(ErrorCode::RoundLimitReached.into());
@@ -541,6 +550,7 @@ impl Negotiation {
                 answer,
             };
         }
+
         let mut after = self.changed(now).keyed(side, key);
         after.add_offer(side, amount, signature.cloned(), statement, now);
         after
@@ -571,10 +581,12 @@ impl Negotiation {
             .latest(side.other())
             .filter(is_signed)
             .ok_or(ErrorCode::OffersIncomplete)?;
+
         let own = self.latest(side);
         if own.is_some_and(|offer| !is_signed(&offer)) {
             return Err(ErrorCode::OffersIncomplete.into());
         }
+
         let is_own = self
             .offers
             .last()
@@ -582,10 +594,12 @@ impl Negotiation {
         if is_own && (!settings.allow_self_accept || theirs.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }
+
         let expected = own.map_or(theirs.amount, |own| own.amount.mean(theirs.amount));
         if amount.is_some_and(|amount| amount != expected) {
             return Err(Refusal::new(ErrorCode::AmountMismatch).with("expected", &expected));
         }
+
         let (client, provider) = match side {
             Side::Client => (own, Some(theirs)),
             Side::Provider => (Some(theirs), own),
@@ -600,12 +614,14 @@ impl Negotiation {
             provider_offer,
             self.terms_sha256,
         );
+
         verify(Some(key), &statement, signature.map(String::as_str))?;
         let accept = Acceptance {
             agent_id: by,
             signature: signature.cloned().unwrap_or_default(),
             statement,
         };
+
         let mut after = self.changed(now).keyed(side, key);
         let agreement = Agreement::conclude(
             &after,
@@ -616,6 +632,7 @@ impl Negotiation {
             server,
             now,
         )?;
+
         after.status = Status::Accepted;
         after.ended_by = Some(by);
         after.agreement = Some(id);

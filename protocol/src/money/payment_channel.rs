@@ -1,17 +1,20 @@
-//! Payment channels: two agents deposit money and move it between their sides by transfers that both sign, one at a
-//! time. Pure: time and ids are arguments. After every transaction the channel's two ledger accounts match its record.
+//! Payment channels: two agents deposit money and move it between their sides by transfers that
+//! both sign, one at a time. Pure: time and ids are arguments. After every transaction the
+//! channel's two ledger accounts match its record.
 //!
-//! * Either side may cancel until the channel is accepted. Otherwise an unresponsive counterparty would lock the
-//!   opener's deposit until the offer expires.
-//! * Keys are pinned, the opener's on opening and the other's on acceptance, so signatures stay valid for the channel's
-//!   life. An agent whose key is stolen disputes, or closes by agreement.
-//! * Nonces start at 1, and each is one above the last executed or burnt. The record knows only the last executed
-//!   transfer. The repeat of an earlier one is answered from its [`receipt`].
-//! * A lapsed proposal is burnt before the next command is applied, in the same change, so a late acknowledgement has
-//!   the same result whether or not the sweep ran first.
-//! * Whatever could fail an acknowledgement is checked at the proposal. A transfer that both signed can be refused only
-//!   for what the parties did in between. A model test tries every order of messages to a depth of eleven.
-//! * Both sides together may close at any balances. One side alone closes at the current ones, after a notice period.
+//! * Either side may cancel until the channel is accepted. Otherwise an unresponsive counterparty
+//!   would lock the opener's deposit until the offer expires.
+//! * Keys are pinned, the opener's on opening and the other's on acceptance, so signatures stay
+//!   valid for the channel's life. An agent whose key is stolen disputes, or closes by agreement.
+//! * Nonces start at 1, and each is one above the last executed or burnt. The record knows only the
+//!   last executed transfer. The repeat of an earlier one is answered from its [`receipt`].
+//! * A lapsed proposal is burnt before the next command is applied, in the same change, so a late
+//!   acknowledgement has the same result whether or not the sweep ran first.
+//! * Whatever could fail an acknowledgement is checked at the proposal. A transfer that both signed
+//!   can be refused only for what the parties did in between. A model test tries every order of
+//!   messages to a depth of eleven.
+//! * Both sides together may close at any balances. One side alone closes at the current ones,
+//!   after a notice period.
 //!
 //! # Layout
 //! * this file: the record, and what is shown of it
@@ -288,6 +291,7 @@ impl Channel {
             .micros()
             .checked_sub(micros)
             .and_then(Amount::from_micros)?;
+
         let b = self
             .balance_b
             .micros()
@@ -319,6 +323,7 @@ impl Channel {
         if let Some(key_b) = &self.key_b {
             public_keys.insert(self.agent_b.to_string(), key_b.to_base64());
         }
+
         ChannelView {
             id: self.id,
             agent_a: self.agent_a,

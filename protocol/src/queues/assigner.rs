@@ -1,5 +1,5 @@
-//! Decides a batch: applies its events and assigns jobs to free workers. The store locks and reads the rows that the
-//! assigner asks for, and writes the jobs that it returns.
+//! Decides a batch: applies its events and assigns jobs to free workers. The store locks and reads
+//! the rows that the assigner asks for, and writes the jobs that it returns.
 
 mod events;
 mod rules;
@@ -29,10 +29,12 @@ use crate::tasks::record::payment::RequestHash;
 use crate::tasks::record::terms::{HandoffStage, Lane};
 use crate::tasks::record::{Task, TaskAction, TaskStatus};
 
-/// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites each task's row.
+/// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites
+/// each task's row.
 const ASSIGNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Identifies a worker: a socket, or an agent without a socket, whose processes cannot be told apart.
+/// Identifies a worker: a socket, or an agent without a socket, whose processes cannot be told
+/// apart.
 type WorkerKey = (AgentId, Option<u64>);
 
 fn key(worker: Worker) -> WorkerKey {
@@ -67,7 +69,8 @@ pub struct Assigner<'a> {
     candidates: HashMap<AgentId, Candidate>,
     claims: HashMap<AgentId, usize>,
     free: HashMap<u64, usize>,
-    /// Each worker's load. The load of an agent without a socket is read only when the agent meets a suspect.
+    /// Each worker's load. The load of an agent without a socket is read only when the agent meets
+    /// a suspect.
     loads: HashMap<WorkerKey, Load>,
     /// By lane: the workers for which no stored job is left.
     idle: HashMap<Lane, Rotation>,
@@ -79,7 +82,8 @@ pub struct Assigner<'a> {
 }
 
 impl<'a> Assigner<'a> {
-    /// `claims` has the number of claims of each claimant whose claims the batch does not count itself.
+    /// `claims` has the number of claims of each claimant whose claims the batch does not count
+    /// itself.
     #[must_use]
     pub fn new(
         batch: &'a Batch,
@@ -95,6 +99,7 @@ impl<'a> Assigner<'a> {
             workers: workers.iter().copied().collect(),
             assigned_bytes: 0,
         };
+
         Self {
             batch,
             jobs: BTreeMap::new(),
@@ -118,7 +123,8 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Leaves out the new jobs whose keys are among `taken`, or are those of an earlier job of the batch.
+    /// Leaves out the new jobs whose keys are among `taken`, or are those of an earlier job of the
+    /// batch.
     pub fn skip_repeated(&mut self, mut taken: HashSet<RequestHash>) {
         let is_repeated = |job: &&Job| {
             job.task()
@@ -141,8 +147,8 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Applies the batch's events to their jobs, and places the batch's turns. If this returns missing records, load
-    /// them and call it again.
+    /// Applies the batch's events to their jobs, and places the batch's turns. If this returns
+    /// missing records, load them and call it again.
     pub fn apply_events(&mut self, jobs: Vec<Job>) -> Option<Missing> {
         self.add_jobs(jobs);
         let batch = self.batch;
@@ -150,6 +156,7 @@ impl<'a> Assigner<'a> {
             if let Some(missing) = self.relations.deliver(&mut self.jobs, batch) {
                 return Some(missing);
             }
+
             if let Some((id, event)) = batch.events.get(self.result.answers.len()) {
                 if let Some(missing) = self.relations.missing_for(&self.jobs, *id, event) {
                     return Some(missing);
@@ -158,6 +165,7 @@ impl<'a> Assigner<'a> {
                 self.result.answers.push(answer);
                 continue;
             }
+
             let rules = self.admission.rules();
             self.relations
                 .open_counts
@@ -189,12 +197,14 @@ impl<'a> Assigner<'a> {
         if let Event::Deliver(new) = event {
             return self.deliver(id, new);
         }
+
         if event
             .new_child()
             .is_some_and(|child| self.result.repeated.contains(&child))
         {
             return Err(ErrorCode::IdempotencyMismatch.into());
         }
+
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
         if let Some(task) = job.task().filter(|_| job.is_direct()) {
             check_direct_event(task, event)?;
@@ -203,12 +213,14 @@ impl<'a> Assigner<'a> {
         if let Event::Claim(worker, _) = event {
             self.admit_claim(id, *worker)?;
         }
+
         self.check_rules(id, event)?;
         let job = self.jobs.get(&id).ok_or(ErrorCode::NotFound)?;
         let question = job.as_question(event);
         let event = question.as_ref().unwrap_or(event);
         self.relations
             .check_limits(&self.jobs, job, event, &self.batch.limits)?;
+
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
         job.work.resume(self.batch.serving);
         self.relations.apply(job, event, self.batch)?;
@@ -224,6 +236,7 @@ impl<'a> Assigner<'a> {
         if !task.is_some_and(|task| self.is_eligible(worker, task, &WorkFilter::default())) {
             return Err(ErrorCode::NotFound.into());
         }
+
         if !self.is_below_claim_limit(worker) {
             let limit = Limit {
                 setting: "queue.claims_per_agent_max",
@@ -231,6 +244,7 @@ impl<'a> Assigner<'a> {
             };
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
+
         *self.claims.entry(worker.agent).or_default() += 1;
         Ok(())
     }
@@ -264,6 +278,7 @@ impl<'a> Assigner<'a> {
         let Some(free) = self.batch.workers.get(&id) else {
             return false;
         };
+
         self.free_slots(id) > 0
             && self.is_below_claim_limit(free.worker)
             && self
@@ -276,23 +291,27 @@ impl<'a> Assigner<'a> {
                 .is_none_or(|task| self.is_eligible(free.worker, task, &free.filter))
     }
 
-    /// Assigns a job to the first worker that matches, which then moves to the back. Returns that worker.
+    /// Assigns a job to the first worker that matches, which then moves to the back. Returns that
+    /// worker.
     fn assign(&mut self, job: &mut Job, rotation: &mut Rotation) -> Option<u64> {
         let batch = self.batch;
         // Overdue jobs are left to the sweeper, which locks the stream first.
         let is_overdue =
             job.work.cancellation.is_some() || job.work.due_at().is_some_and(|at| at <= batch.now);
+
         // A named provider without a pool is sent its task at once, so no rule can hold that.
         let is_unclaimed = job.work.policy.is_named && rotation.workers.is_empty();
         if job.work.phase != Phase::Queued || is_overdue || is_unclaimed || self.limit(job) {
             return None;
         }
+
         let is_only_offered = job
             .record()
             .is_some_and(|record| record.handoff == Some(HandoffStage::Offered));
         if is_only_offered || self.relations.missing_conversation(job).is_some() {
             return None;
         }
+
         let previous = self.previous_worker(job).cloned();
         let awaited = previous
             .as_ref()
@@ -309,6 +328,7 @@ impl<'a> Assigner<'a> {
             batch.chance,
         )
         .ok()?;
+
         job.work.version = chosen
             .filter
             .records
@@ -320,6 +340,7 @@ impl<'a> Assigner<'a> {
                 job.note_worker(chosen.worker.agent, name, chosen.filter.sticky_ms);
             }
         }
+
         self.admission.count_claim(job);
         self.result.assigned.push((id, job.id));
         *self.claims.entry(chosen.worker.agent).or_default() += 1;
@@ -334,6 +355,7 @@ impl<'a> Assigner<'a> {
         } else if self.free_slots(id) > 0 {
             rotation.workers.push_back(id);
         }
+
         Some(id)
     }
 
@@ -352,6 +374,7 @@ impl<'a> Assigner<'a> {
             self.result.scanned.push(None);
             return None;
         }
+
         // The extra row shows whether more remain.
         let limit = self.rows_for(scan, &rotation) + 1;
         let found = Scanned {
@@ -361,6 +384,7 @@ impl<'a> Assigner<'a> {
             limited: 0,
             is_end: false,
         };
+
         Some(Cursor {
             scan,
             rotation,
@@ -369,7 +393,8 @@ impl<'a> Assigner<'a> {
         })
     }
 
-    /// The agents whose leases must be known, through [`Self::set_leased_load`], before these rows are assigned.
+    /// The agents whose leases must be known, through [`Self::set_leased_load`], before these rows
+    /// are assigned.
     #[must_use]
     pub fn unknown_loads(
         &self,
@@ -380,6 +405,7 @@ impl<'a> Assigner<'a> {
         if jobs.all(|job| job.work.suspect_limit().is_none()) {
             return Vec::new();
         }
+
         let workers = cursor
             .rotation
             .workers
@@ -396,7 +422,8 @@ impl<'a> Assigner<'a> {
         self.loads.insert((agent, None), load);
     }
 
-    /// Assigns the rows at a lane's front. A row has no job if another transaction has locked its task.
+    /// Assigns the rows at a lane's front. A row has no job if another transaction has locked its
+    /// task.
     pub fn assign_queued(&mut self, cursor: &mut Cursor<'_>, rows: Vec<(Place, Option<Job>)>) {
         let Cursor {
             scan,
@@ -405,6 +432,7 @@ impl<'a> Assigner<'a> {
             found,
         } = cursor;
         found.is_end = rows.len() < *limit;
+
         for (place, job) in rows {
             found.last = place;
             let mut job = job.filter(|job| !self.jobs.contains_key(&job.id));
@@ -415,14 +443,17 @@ impl<'a> Assigner<'a> {
                 found.left.get_or_insert(place);
                 found.unfit += usize::from(!rotation.workers.is_empty());
             }
+
             self.jobs
                 .extend(job.filter(Job::is_entry_stale).map(|job| (job.id, job)));
         }
+
         found.is_end &= !rotation.is_full();
         *limit = self.rows_for(scan, rotation);
     }
 
-    /// Whether the scan has reached the end of a provider's own lane, so that its direct tasks come next.
+    /// Whether the scan has reached the end of a provider's own lane, so that its direct tasks come
+    /// next.
     #[must_use]
     pub fn wants_direct(&self, cursor: &Cursor<'_>) -> bool {
         cursor.found.is_end
@@ -460,7 +491,8 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Adds the batch's new jobs. A task that finds an idle worker is claimed before it is ever stored.
+    /// Adds the batch's new jobs. A task that finds an idle worker is claimed before it is ever
+    /// stored.
     pub fn assign_new(&mut self) {
         let mut idle = std::mem::take(&mut self.idle);
         let turns = self.jobs.extract_if(.., |_, job| job.as_created.is_some());
@@ -472,10 +504,12 @@ impl<'a> Assigner<'a> {
                 .filter(|job| self.is_accepted(job))
                 .cloned(),
         );
+
         // A job that this batch has requeued goes first, and no scan has seen it yet.
         for job in self.jobs.values().filter(|job| job.needs_position()) {
             idle.remove(&job.entry_lane());
         }
+
         new.iter_mut()
             .for_each(|job| self.admission.rules().set_fair_tag(job));
         for mut job in in_fair_order(new) {
@@ -487,8 +521,8 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// A child is added only if its parent has accepted it, and has not ended later in the same batch. The retry of a
-    /// child may also join a parent that had ended before.
+    /// A child is added only if its parent has accepted it, and has not ended later in the same
+    /// batch. The retry of a child may also join a parent that had ended before.
     fn is_accepted(&self, job: &Job) -> bool {
         if self.result.repeated.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
@@ -502,6 +536,7 @@ impl<'a> Assigner<'a> {
         if parent.work.children.contains(&job.id) {
             return !parent.work.status().is_final();
         }
+
         let mut answered = self.batch.events.iter().zip(&self.result.answers);
         answered
             .any(|((_, event), answer)| *event == Event::AddRetriedChild(job.id) && answer.is_ok())
@@ -520,11 +555,12 @@ impl<'a> Assigner<'a> {
                 *load = load.with(job.work.suspect_limit());
             }
         }
+
         leases
     }
 
-    /// The agents whose older leases must be added before [`Self::finish`]. Such a lease must learn only that it is no
-    /// longer alone, or no longer the only suspect.
+    /// The agents whose older leases must be added before [`Self::finish`]. Such a lease must learn
+    /// only that it is no longer alone, or no longer the only suspect.
     #[must_use]
     pub fn agents_with_stale_leases(&self) -> Vec<AgentId> {
         let is_stale = |(agent, new): &(AgentId, Load)| {
@@ -538,18 +574,21 @@ impl<'a> Assigner<'a> {
             .collect()
     }
 
-    /// Notes on each lease the current load of its agent, because no node knows that load when the lease runs out.
+    /// Notes on each lease the current load of its agent, because no node knows that load when the
+    /// lease runs out.
     fn note_leased_loads(&mut self) {
         for agent in self.new_leases().into_keys() {
             let Some(claims) = self.claims.get(&agent) else {
                 continue;
             };
+
             let known = self.loads.get(&(agent, None)).copied().unwrap_or_default();
             let load = known.peak(Load::of_claims(*claims as u32));
             let claimed = self
                 .jobs
                 .values_mut()
                 .filter(|job| job.work.held().is_some());
+
             for claim in claimed.filter_map(|job| job.work.claim.as_mut()) {
                 if claim.agent == agent && claim.socket.is_none() {
                     claim.load = claim.load.peak(load);
@@ -572,6 +611,7 @@ impl<'a> Assigner<'a> {
             job.has_rule_budget = job.work.held().is_some() && self.admission.has_rule_budget(job);
             job.rules_have_room = job.has_rule_budget && self.admission.has_room_in_meters(job);
         }
+
         self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
         (
             self.jobs.into_values().collect(),
@@ -594,7 +634,8 @@ fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     by_position.into_values().collect()
 }
 
-/// Of all events of a queue, a direct task accepts only those that its provider causes and that need a queue entry.
+/// Of all events of a queue, a direct task accepts only those that its provider causes and that
+/// need a queue entry.
 fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
     match event {
         Event::Claim(worker, _) if worker.agent == task.provider => {

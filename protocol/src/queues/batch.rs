@@ -48,8 +48,9 @@ pub struct Heartbeat {
     pub node: SmolStr,
 }
 
-/// Events apply first, then new turns take their places. Free slots then go to the jobs that scans find.
-/// Room in the rules goes to those too, and then to the jobs in wait lanes. New jobs get what is left of both.
+/// Events apply first, then new turns take their places. Free slots then go to the jobs that scans
+/// find. Room in the rules goes to those too, and then to the jobs in wait lanes. New jobs get what
+/// is left of both.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     pub now: Timestamp,
@@ -61,7 +62,8 @@ pub struct Batch {
     pub scans: Vec<Scan>,
     /// Whether to look at the allowances that are due.
     pub has_due_allowances: bool,
-    /// Jobs to add, in order. The store must have no reason to refuse one but a known key, for that would fail the batch.
+    /// Jobs to add, in order. The store must have no reason to refuse one but a known key, for that
+    /// would fail the batch.
     pub new_jobs: Vec<Job>,
     /// Turns to add to their conversations, in order.
     pub new_turns: Vec<NewTurn>,
@@ -73,7 +75,8 @@ pub struct Batch {
     pub floors: HashMap<Lane, i64>,
     /// The workers that `scans` and `idle` name.
     pub workers: HashMap<u64, FreeWorker>,
-    /// Claims held by each agent's sockets on this node. The store does the counting for agents not listed.
+    /// Claims held by each agent's sockets on this node. The store does the counting for agents not
+    /// listed.
     pub claims: HashMap<AgentId, usize>,
     /// Per agent.
     pub claims_max: usize,
@@ -84,7 +87,8 @@ pub struct Batch {
     /// Whether all nodes keep the last worker up to date, and hide its name from other owners.
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
-    /// Whether the store may leave out the tasks whose locks another transaction keeps, instead of waiting for those.
+    /// Whether the store may leave out the tasks whose locks another transaction keeps, instead of
+    /// waiting for those.
     pub may_defer: bool,
     /// The tasks that the previous batch has left out.
     pub deferred: HashSet<TaskId>,
@@ -138,11 +142,13 @@ impl Batch {
             .values()
             .map(|free| free.worker.agent)
             .collect();
+
         for (_, event) in &self.events {
             if let Event::Claim(worker, _) = event {
                 agents.push(worker.agent);
             }
         }
+
         agents.sort_unstable();
         agents.dedup();
         agents
@@ -187,7 +193,8 @@ pub struct ConversationChanges {
     pub new_turns: Vec<TurnEntry>,
     /// Pairs of a stored turn and the new turn that it follows from now on.
     pub moved_turns: Vec<(TaskId, TaskId)>,
-    /// The waiting instructions that leave their branch for a new one, in order, each with the turn that it now follows.
+    /// The waiting instructions that leave their branch for a new one, in order, each with the turn
+    /// that it now follows.
     pub carried_instructions: Vec<(TaskId, Position)>,
     /// In the order of their versions.
     pub turns: Vec<TurnChange>,

@@ -19,6 +19,7 @@ pub fn batch_of(firings: &[&Firing], batch: &Batch) -> Batch {
         limits: batch.limits.clone(),
         ..Batch::default()
     };
+
     for start in firings.iter().filter_map(|firing| firing.start.as_ref()) {
         if let Some(task) = start.interrupted {
             let ending = Ending::cancelled(Some("a newer run of the schedule replaced this task"));
@@ -29,6 +30,7 @@ pub fn batch_of(firings: &[&Firing], batch: &Batch) -> Batch {
             NewWork::Turn(turn) => starting.new_turns.push(NewTurn::clone(turn)),
         }
     }
+
     starting
 }
 
@@ -56,7 +58,9 @@ pub fn fired(firings: &[&Firing], result: &BatchResult, now: Timestamp) -> Vec<S
             };
             schedule.note(run, now);
         }
+
         schedules.push(schedule);
     }
+
     schedules
 }

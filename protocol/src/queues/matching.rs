@@ -24,11 +24,13 @@ const BARRED: Backoff = Backoff {
 #[derive(Clone, Debug)]
 pub struct Candidate {
     pub agent: Agent,
-    /// Only teams whose channel the agent has joined, because teams add members without their consent.
+    /// Only teams whose channel the agent has joined, because teams add members without their
+    /// consent.
     pub teams: Vec<TeamId>,
     /// The agents that the worker's agent blocks or is blocked by.
     pub blocked: HashSet<AgentId>,
-    /// Whether the agent is temporarily barred from `anybody` tasks after losing or releasing too many.
+    /// Whether the agent is temporarily barred from `anybody` tasks after losing or releasing too
+    /// many.
     pub is_barred: bool,
 }
 
@@ -97,8 +99,8 @@ impl Candidate {
             .filter(|name| self.agent.handlers.has_trigger(name))
     }
 
-    /// Whether a worker takes the tasks that name its agent. Anybody can give those the name of a trigger handler, so the
-    /// workers of such handlers take none.
+    /// Whether a worker takes the tasks that name its agent. Anybody can give those the name of a
+    /// trigger handler, so the workers of such handlers take none.
     #[must_use]
     pub fn takes_named(&self, filter: &WorkFilter) -> bool {
         self.triggers(filter).next().is_none()
@@ -115,16 +117,19 @@ impl Candidate {
                         .map(|audience| audience.lane_of_version(capability, version)),
                 );
             }
+
             let own = QueueAudience::Handler(self.agent.id);
             lanes.extend(
                 self.triggers(filter)
                     .map(|name| own.lane_of_version(&canonical_name(name), version)),
             );
         }
+
         lanes
     }
 
-    /// Whether the agent may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
+    /// Whether the agent may keep a claimed task of this capability. An inactive agent may, but
+    /// cannot claim new ones.
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
         self.agent.status.may_connect()
@@ -138,27 +143,33 @@ impl Candidate {
         let Some(terms) = task.queue.as_ref().map(|record| &record.terms) else {
             return false;
         };
+
         let agent = &self.agent;
         if !filter.may_continue(task) {
             return false;
         }
+
         if terms.policy.is_named {
             return agent.id == task.provider
                 && agent.status.may_connect()
                 && filter.cover(&task.capability);
         }
+
         if let QueueAudience::Handler(recipient) = terms.audience {
             let is_served = self
                 .triggers(filter)
                 .any(|name| canonical_name(name) == task.capability);
             return agent.id == recipient && agent.status.may_connect() && is_served;
         }
-        // A handler's raised price does not apply to work that the agent has begun. A required base price always applies.
+
+        // A handler's raised price does not apply to work that the agent has begun. A required base
+        // price always applies.
         let keeps_its_price = task
             .queue
             .as_ref()
             .is_some_and(|record| record.workers.contains(&agent.id))
             && agent.handlers.terms(&task.capability).price.is_some();
+
         let client = Viewer {
             agent: Some(task.client),
             owner: task.client_owner,

@@ -14,8 +14,9 @@ use crate::tasks::lifecycle::event::Signal;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 
-/// A new turn's task with the tag `conversation`, which it otherwise gets only when it is placed. Returns `None` if no limit
-/// can reject the turn. A posted result or a reminder is never rejected, because it would be lost.
+/// A new turn's task with the tag `conversation`, which it otherwise gets only when it is placed.
+/// Returns `None` if no limit can reject the turn. A posted result or a reminder is never rejected,
+/// because it would be lost.
 fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
     let task = turn.job.task().filter(|_| !turn.cannot_be_resent)?;
     let mut task = rules
@@ -55,6 +56,7 @@ pub(super) fn check_turn<'j>(
     let Some(task) = rejectable_task(turn, rules) else {
         return Ok(());
     };
+
     let cancelled = signals.filter(|(job, signal)| {
         let mut tried = Job::clone(job);
         tried.take_signal(Signal::clone(signal), task.created_at);
@@ -91,6 +93,7 @@ pub(super) fn check_new_jobs(
     if counts.is_empty() {
         return;
     }
+
     let mut rejected_keys = HashMap::new();
     for task in batch.new_jobs.iter().filter_map(Job::task) {
         let key = task.payment.request;

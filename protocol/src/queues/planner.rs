@@ -1,4 +1,5 @@
-//! Plans a node's queue scans: which lanes may hold work, from which position, and for which idle workers.
+//! Plans a node's queue scans: which lanes may hold work, from which position, and for which idle
+//! workers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -12,7 +13,8 @@ const LANES_MAX: usize = 16;
 const ROWS_MAX: usize = 256;
 /// Maximum rows skipped per lane for a request whose wait is over.
 const WALK_MAX: usize = 5_000;
-/// How many batches a request whose wait is over still reacts to new jobs, which its own scan may have unblocked.
+/// How many batches a request whose wait is over still reacts to new jobs, which its own scan may
+/// have unblocked.
 const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
@@ -65,8 +67,8 @@ struct LaneState {
     idle: BTreeMap<u64, u64>,
     /// Lower bound on the position of queued jobs; `None` if the lane is empty.
     floor: Option<Place>,
-    /// Where the lane was last found empty. Below it lie only the index entries of earlier jobs, which PostgreSQL
-    /// keeps for as long as any older transaction is open.
+    /// Where the lane was last found empty. Below it lie only the index entries of earlier jobs,
+    /// which PostgreSQL keeps for as long as any older transaction is open.
     emptied_at: i64,
     skipped: HashMap<u64, Skipped>,
     /// When `skipped` was last cleared.
@@ -74,7 +76,8 @@ struct LaneState {
     served: u64,
     /// The rows that the last scan has moved to wait lanes. More of them are likely to follow.
     limited: usize,
-    /// An overdue request leads only every second scan, so that the workers behind it are still served.
+    /// An overdue request leads only every second scan, so that the workers behind it are still
+    /// served.
     is_turn_of_overdue: bool,
 }
 
@@ -118,7 +121,8 @@ struct WorkerState {
 struct Finishing(HashMap<u64, u64>);
 
 impl Finishing {
-    /// Nothing restarts the scan of an overdue request, because that scan might otherwise never end on a busy lane.
+    /// Nothing restarts the scan of an overdue request, because that scan might otherwise never end
+    /// on a busy lane.
     fn is_overdue(&self, worker: u64) -> bool {
         self.0
             .get(&worker)
@@ -148,6 +152,7 @@ impl ScanPlanner {
             .iter()
             .map(|lane| (*lane, self.floor(*lane)))
             .collect();
+
         self.leave_lanes(worker);
         lanes.sort_unstable();
         lanes.dedup();
@@ -159,9 +164,11 @@ impl ScanPlanner {
                     .get(lane)
                     .map_or(START, |position| (*position, START.1)),
             );
-            // The lane no longer counts as empty, so its other workers need a scan even if this worker stays busy.
+            // The lane no longer counts as empty, so its other workers need a scan even if this
+            // worker stays busy.
             self.active.insert(*lane);
         }
+
         self.workers.insert(
             worker,
             WorkerState {
@@ -205,6 +212,7 @@ impl ScanPlanner {
         else {
             return;
         };
+
         self.count += 1;
         for lane in &entry.lanes {
             let Some(state) = self.lanes.get_mut(lane) else {
@@ -218,6 +226,7 @@ impl ScanPlanner {
                 }
             }
         }
+
         entry.free = free;
         entry.idle_since = self.count;
     }
@@ -227,7 +236,8 @@ impl ScanPlanner {
         self.workers.get(&worker).map_or(0, |entry| entry.free)
     }
 
-    /// Notes that a request's wait is over. The request gets its response once its lanes are scanned.
+    /// Notes that a request's wait is over. The request gets its response once its lanes are
+    /// scanned.
     pub fn finish(&mut self, worker: u64) {
         self.finishing.0.insert(worker, 0);
     }
@@ -274,6 +284,7 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get(&lane) else {
             return Vec::new();
         };
+
         // An overdue request may have ignored a job that comes before the new ones.
         let is_up_to_date =
             |worker: &u64| !state.may_have_for(*worker) && !self.finishing.is_overdue(*worker);
@@ -297,6 +308,7 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&lane) else {
             return;
         };
+
         let place = (position, START.1);
         state.floor = Some(state.floor.map_or(place, |floor| floor.min(place)));
         for (_, skipped) in state
@@ -307,6 +319,7 @@ impl ScanPlanner {
             skipped.until = skipped.until.min(place);
             skipped.is_end = false;
         }
+
         self.active.insert(lane);
     }
 
@@ -329,12 +342,13 @@ impl ScanPlanner {
         }
     }
 
-    /// Reports a lane's lowest position in the store. Skipped rows are rescanned after a delay that grows with their
-    /// number.
+    /// Reports a lane's lowest position in the store. Skipped rows are rescanned after a delay that
+    /// grows with their number.
     pub fn polled(&mut self, lane: Lane, position: i64, now_ms: u64) {
         let Some(state) = self.lanes.get_mut(&lane) else {
             return;
         };
+
         let rows = state
             .skipped
             .values()
@@ -365,6 +379,7 @@ impl ScanPlanner {
                     .any(|worker| state.may_have_for(*worker))
             })
         });
+
         let mut waiting: Vec<_> = self
             .active
             .iter()
@@ -388,7 +403,9 @@ impl ScanPlanner {
                     .get(worker)
                     .is_some_and(|entry| entry.free > 0 && entry.lanes.contains(&lane))
         };
-        // A shared scan starts at the worker that is furthest behind, which would hold an overdue request back.
+
+        // A shared scan starts at the worker that is furthest behind, which would hold an overdue
+        // request back.
         let leaders = self.finishing().filter(may_lead);
         let leader = leaders.max_by_key(|worker| {
             (
@@ -407,6 +424,7 @@ impl ScanPlanner {
             .filter(joins)
             .take(ROWS_MAX)
             .collect();
+
         workers.extend(leader.filter(|leader| !workers.contains(leader)));
         let skipped_rows = |worker| state.skipped.get(worker).map_or(0, |skipped| skipped.rows);
         Scan {
@@ -426,6 +444,7 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&scan.lane) else {
             return;
         };
+
         self.count += 1;
         state.served = self.count;
         state.limited = found.limited;
@@ -437,15 +456,19 @@ impl ScanPlanner {
                 state.emptied_at = found.last.0;
             }
         }
-        // If no row is left, the new floor holds the progress, but only until the next hint lowers that floor.
+
+        // If no row is left, the new floor holds the progress, but only until the next hint lowers
+        // that floor.
         let has_skipped_rows = !is_from_floor || found.left.is_some();
         let keeps_progress = |worker: &&u64| {
             (has_skipped_rows || self.finishing.is_overdue(**worker))
                 && self.workers.get(worker).is_some_and(|entry| entry.free > 0)
         };
+
         for worker in scan.workers.iter().filter(keeps_progress) {
             let skipped = state.skipped.entry(*worker).or_default();
-            // The scan may have reread, for other workers, rows that this worker had already skipped.
+            // The scan may have reread, for other workers, rows that this worker had already
+            // skipped.
             if found.last >= skipped.until || found.is_end {
                 *skipped = Skipped {
                     until: skipped.until.max(found.last),
@@ -474,11 +497,13 @@ mod tests {
             let request = 0;
             let socket = 1;
             planner.finish(request);
+
             // A change to the agent's record can register a request again after its wait is over.
             for worker in (socket..=sockets).chain([request]) {
                 planner.register(worker, vec![lane]);
                 planner.set_free(worker, 1);
             }
+
             let mut batches = 0;
             let mut scans_for_socket = 0;
             let mut furthest = 0;
@@ -513,6 +538,7 @@ mod tests {
                 planner.set_free(sockets + batches, 1);
                 planner.finish(sockets + batches);
             }
+
             assert!(furthest >= length.min(4_000));
             assert!(scans_for_socket >= batches / 2);
             assert!(!planner.idle_workers(lane, usize::MAX).contains(&request));
@@ -526,6 +552,7 @@ mod tests {
             planner.register(worker.into(), vec![[worker; 16]]);
             planner.set_free(worker.into(), 1);
         }
+
         planner.finish(0);
         for _ in 0..2 * GRACE_BATCHES {
             let scans = planner.plan();
@@ -553,6 +580,7 @@ mod tests {
         let lane = [1; 16];
         planner.register(0, vec![lane]);
         planner.set_free(0, 1);
+
         for busy_worker in 1..=2 {
             planner.register(busy_worker, vec![lane]);
             while let Some(scan) = planner.plan().pop() {
@@ -567,6 +595,7 @@ mod tests {
                     },
                 );
             }
+
             assert!(planner.has_nothing_for(0));
         }
     }

@@ -1,10 +1,13 @@
-//! The part of a batch that concerns several tasks at once: parents and children, and the turns of conversations.
+//! The part of a batch that concerns several tasks at once: parents and children, and the turns of
+//! conversations.
 //!
-//! A task's effects reach its relatives as signals, in the same transaction and before the next event. A signal never
-//! ends a task, because only the streams of the tasks that events name are locked. It marks the task as cancelled, and
-//! the next event about it, usually the tick that follows at once, ends it.
+//! A task's effects reach its relatives as signals, in the same transaction and before the next
+//! event. A signal never ends a task, because only the streams of the tasks that events name are
+//! locked. It marks the task as cancelled, and the next event about it, usually the tick that
+//! follows at once, ends it.
 //!
-//! Cancelling a large tree therefore takes many small transactions, and any node can finish the cancellation.
+//! Cancelling a large tree therefore takes many small transactions, and any node can finish the
+//! cancellation.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -44,12 +47,14 @@ pub struct Relations {
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new ones name, as their previous one or by their key.
     pub known_turns: Vec<TurnEntry>,
-    /// How many conversations the owners of new conversations have, by the owner's id and by its agent's id.
+    /// How many conversations the owners of new conversations have, by the owner's id and by its
+    /// agent's id.
     pub counts: HashMap<[u8; 16], usize>,
     /// The version after which each new conversation begins.
     pub base_versions: HashMap<ConversationId, u64>,
     pub steered_turn: Option<SteeredTurn>,
-    /// The open turns that are instructions. The store reads them only for conversations that are nearly full or get a new branch.
+    /// The open turns that are instructions. The store reads them only for conversations that are
+    /// nearly full or get a new branch.
     pub open_instructions: HashSet<TaskId>,
     pub open_counts: OpenCounts,
     new_turns: Vec<TurnEntry>,
@@ -70,19 +75,22 @@ fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
     }
 }
 
-/// A person who interrupts a turn does not mean a reminder that waits behind it, and has never seen that.
+/// A person who interrupts a turn does not mean a reminder that waits behind it, and has never seen
+/// that.
 fn is_spared(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::Interrupt(_))
         && matches!(job.work.phase, Phase::Held(_))
         && job.task().is_some_and(Task::is_instruction)
 }
 
-/// Whether a person's turn has come to wait behind a scheduled one, which may be far back among a morning's digests.
+/// Whether a person's turn has come to wait behind a scheduled one, which may be far back among a
+/// morning's digests.
 fn delays_person(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
 }
 
-/// A deletion cancels the poster and removes the conversation. A post or a retry that was on its way must not create it again.
+/// A deletion cancels the poster and removes the conversation. A post or a retry that was on its
+/// way must not create it again.
 fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Result<(), Refusal> {
     let is_open = |job: &Job| !job.work.status().is_final() && job.work.cancellation.is_none();
     if turn
@@ -95,6 +103,7 @@ fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Resul
              being cancelled",
         ));
     }
+
     if !conversation_exists && turn.job.task().is_some_and(Task::is_retry) {
         return Err(ErrorCode::NotFound.into());
     }
@@ -140,6 +149,7 @@ impl Relations {
         let Some(task) = job.task().filter(|task| !task.status.is_final()) else {
             return Ok(());
         };
+
         match event {
             Event::Call(worker, _, Act::Wait(wait)) if worker.agent == task.provider => {
                 let new = job.work.waits.unasked(&wait.questions);
@@ -161,7 +171,8 @@ impl Relations {
                     job.work.steering.len() + job.work.waits.answering_messages.len(),
                     limit!(limits, notes_per_task_max),
                 )?;
-                // A steering message may later become a turn, and that turn cannot be refused any more.
+                // A steering message may later become a turn, and that turn cannot be refused any
+                // more.
                 let conversation = task.turn_of().and_then(|id| self.conversations.get(&id));
                 conversation.map_or(Ok(()), |conversation| conversation.check_length(limits))
             }
@@ -197,6 +208,7 @@ impl Relations {
                 }
             }
         }
+
         answer
     }
 
@@ -205,12 +217,14 @@ impl Relations {
         if let Some(steered) = self.steered_turn.take() {
             self.add_follow_up(jobs, steered, batch.now);
         }
+
         while !self.signals.is_empty() {
             if let Some(missing) =
                 self.request(jobs, self.signals.iter().map(|(id, _)| *id).collect())
             {
                 return Some(missing);
             }
+
             for (id, signal) in std::mem::take(&mut self.signals) {
                 if let Some(job) = jobs.get_mut(&id).filter(|job| !is_spared(job, &signal)) {
                     if delays_person(job, &signal) {
@@ -220,6 +234,7 @@ impl Relations {
                 }
             }
         }
+
         self.steered.pop().map(Missing::SteeredTurn)
     }
 
@@ -264,6 +279,7 @@ impl Relations {
                 "the conversation is being deleted",
             ));
         }
+
         if let Some(first) = turn
             .key
             .and_then(|key| self.find_turn(|known| known.key == Some(key)))
@@ -276,11 +292,13 @@ impl Relations {
                      new message",
                 )
             };
+
             let is_same = first.message_fingerprint == turn.message_fingerprint;
             return is_same
                 .then_some(Placed::Repeated(first.position.task))
                 .ok_or_else(mismatch);
         }
+
         let previous = match turn.previous {
             None => conversation.head,
             Some(None) => None,
@@ -295,6 +313,7 @@ impl Relations {
                 )
             }
         };
+
         let is_instruction = |id: &&TaskId| {
             self.open_instructions.contains(*id)
                 || jobs
@@ -304,7 +323,9 @@ impl Relations {
         };
         let instructions = conversation.open.iter().filter(is_instruction).count();
         let mut signals = conversation.admit(turn, previous, instructions, limits)?;
-        // An edit ends its branch, but a result that has not been told yet belongs to the whole conversation.
+
+        // An edit ends its branch, but a result that has not been told yet belongs to the whole
+        // conversation.
         let is_carried = |(id, signal): &mut (TaskId, Signal)| {
             matches!(signal, Signal::Cancel(_))
                 && conversation.open.first() != Some(id)
@@ -314,6 +335,7 @@ impl Relations {
             .extract_if(.., is_carried)
             .map(|(id, _)| id)
             .collect();
+
         let signalled = signals
             .iter()
             .filter_map(|(id, signal)| Some((jobs.get(id)?, signal)));
@@ -325,6 +347,7 @@ impl Relations {
         if is_first {
             self.count_conversation(&turn.conversation.owner, limits)?;
         }
+
         let superseded = signals.iter().map(|(task, _)| *task).collect();
         self.signals.extend(signals);
         self.append(jobs, turn, previous);
@@ -336,6 +359,7 @@ impl Relations {
                     .filter_map(|id| Some((id, conversation.move_to_end(id)?))),
             );
         }
+
         Ok(Placed::Added {
             may_have_siblings,
             superseded,
@@ -358,6 +382,7 @@ impl Relations {
                 limit!(limits, conversations_per_end_user_max),
             )?;
         }
+
         for id in owner.counted_as() {
             *self.counts.entry(id).or_default() += 1;
         }
@@ -397,6 +422,7 @@ impl Relations {
             .values()
             .map(|conversation| conversation.version)
             .collect();
+
         let mut add = |job: &Job| {
             let conversation = self.conversations.get_mut(&job.turn_of()?)?;
             changes
@@ -404,20 +430,24 @@ impl Relations {
                 .extend(TurnChange::of_job(job, conversation, now));
             Some(conversation.version)
         };
+
         for job in jobs.values().filter(|job| job.as_created.is_none()) {
             add(job);
         }
+
         for entry in &mut self.new_turns {
             entry.version = jobs
                 .get(&entry.position.task)
                 .and_then(&mut add)
                 .unwrap_or(0);
         }
+
         // Devices learn of a head that is not the newest turn as they learn of a patch.
         let followed = self
             .carried_instructions
             .iter()
             .map(|(_, previous)| &previous.task);
+
         for new in self
             .moved_turns
             .iter()
@@ -431,6 +461,7 @@ impl Relations {
                 .into_iter()
                 .for_each(|changed| changed.patched_version = changed.next_version(now));
         }
+
         for (conversation, version) in self.conversations.into_values().zip(before) {
             if version == conversation.base_version {
                 changes.created.push(conversation);
@@ -438,6 +469,7 @@ impl Relations {
                 changes.updated.push(conversation);
             }
         }
+
         ConversationChanges {
             new_turns: self.new_turns,
             moved_turns: self.moved_turns,

@@ -68,6 +68,7 @@ impl Ready {
                 format!("must list at most {HOLDING_MAX} claimed tasks"),
             ));
         }
+
         within("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
         let sticky_ms = within("sticky_ms", self.sticky_ms, 1..=HOUR_MS)?;
         if sticky_ms.is_some() && self.name.is_none() {
@@ -76,6 +77,7 @@ impl Ready {
                 "is required when `sticky_ms` is set. Set `name` to identify this worker",
             ));
         }
+
         let filter = filter(
             self.capabilities.clone(),
             self.min_price,
@@ -83,6 +85,7 @@ impl Ready {
             self.name.clone(),
             limits,
         )?;
+
         Ok((
             self.slots as usize,
             WorkFilter {
@@ -109,6 +112,7 @@ fn filter(
             format!("must have 1 to {NAME_CHARS_MAX} characters, and no control characters"),
         ));
     }
+
     let capabilities = capabilities.filter(|capabilities| !capabilities.is_empty());
     capabilities
         .as_ref()
@@ -228,6 +232,7 @@ impl Renewal {
                 format!("must have at most {chars_max} characters"),
             ));
         }
+
         let input_needed = self
             .input_needed
             .filter(|_| self.questions.as_ref().is_none_or(Vec::is_empty));
@@ -236,6 +241,7 @@ impl Renewal {
             message,
             input_needed,
         };
+
         let wait = Wait {
             steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
             needs_ms: within("needs_ms", self.needs_ms, 0..=SLEEP_MS_MAX)?,
@@ -307,6 +313,7 @@ impl Release {
         {
             return Err(limit.passed_by(ErrorCode::InvalidPayload, "tasks", "items"));
         }
+
         if self
             .unanswered
             .as_ref()
@@ -320,9 +327,12 @@ impl Release {
                 ),
             ));
         }
+
         let events = self.events.unwrap_or_default();
         check_awaited(&events)?;
-        // Beside another reason to wait, an empty list means that there are no children to wait for.
+
+        // Beside another reason to wait, an empty list means that there are no children to wait
+        // for.
         let is_only_reason = self.sleep_ms.is_none()
             && events.is_empty()
             && self.questions.as_ref().is_none_or(Vec::is_empty);
@@ -341,6 +351,7 @@ impl Release {
                 message,
             })
         };
+
         Ok((
             self.attempt,
             read_wait(

@@ -1,7 +1,7 @@
 //! Apps and their keys. The peers, channels and keys of one app are isolated from all others.
 //!
-//! App secrets are stored unhashed because token signatures are verified with them. Webhook secrets, which sign
-//! deliveries, are too; the secrets of agents and users are stored as hashes.
+//! App secrets are stored unhashed because token signatures are verified with them. Webhook
+//! secrets, which sign deliveries, are too; the secrets of agents and users are stored as hashes.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -330,11 +330,13 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
             .parse()
             .ok()
     };
+
     if let Some(publishable) = text.strip_prefix(PUBLISHABLE) {
         return id(publishable)
             .filter(|_| publishable.len() == ID_CHARS)
             .map(PresentedKey::Publishable);
     }
+
     let (named, secret) = match text
         .strip_prefix(SECRET_ID)
         .and_then(|rest| rest.split_once(':'))
@@ -345,12 +347,14 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
         ),
         None => (None, text),
     };
+
     if let Some(rest) = secret.strip_prefix(OPAQUE_SECRET) {
         return Some(PresentedKey::Secret(
             named.or_else(|| id(rest))?,
             format!("{SECRET}{rest}").into(),
         ));
     }
+
     let of = id(secret.strip_prefix(SECRET)?)?;
     Some(PresentedKey::Secret(named.unwrap_or(of), secret.into()))
 }
@@ -396,6 +400,7 @@ mod tests {
             shown(&format!(" \"pk_live_{}\" ", hex(id))),
             Some(PresentedKey::Publishable(id))
         );
+
         assert_eq!(named_by_token(&name), Some(id));
         for nothing in [
             &*name,

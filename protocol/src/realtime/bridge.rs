@@ -60,6 +60,7 @@ pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>
     let Some(rest) = channel.strip_prefix(TASKS) else {
         return Ok(None);
     };
+
     let task: Option<TaskId> = rest.strip_suffix("/stream").and_then(|id| id.parse().ok());
     let topic = task_stream_topic(task.ok_or(Problem::ChannelNotAuthorized)?);
     Ok(Some((
@@ -111,6 +112,7 @@ impl<'a> ServerMessage<'a> {
             Name<'a>,
             &'a RawValue,
         );
+
         let (join, reference, Name(topic), Name(event), payload): Message<'_> =
             serde_json::from_str(text).ok()?;
         let number = |text: Option<String>| text.and_then(|text| text.parse().ok());
@@ -144,7 +146,8 @@ impl Reply {
     pub fn refusal(&self) -> (&str, &str) {
         let text = |name: &str| self.response.get(name).and_then(Value::as_str);
         match text("reason") {
-            // Somebody else's task and one that does not exist give the same answer, as any other channel does.
+            // Somebody else's task and one that does not exist give the same answer, as any other
+            // channel does.
             None | Some("unauthorized" | "forbidden") => {
                 let problem = Problem::ChannelNotAuthorized;
                 (problem.code(), problem.meaning())
@@ -188,6 +191,7 @@ pub fn letter(to: AgentId, data: &Json) -> Json {
         r#type: &'static str,
         payload: Payload<'a>,
     }
+
     Json::of(&Letter {
         to_agent_id: to,
         r#type: DIRECT,
@@ -211,8 +215,10 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
         #[serde(borrow)]
         payload: &'a RawValue,
     }
+
     let letter: Letter<'_> = serde_json::from_str(payload.get()).ok()?;
     let from = peer_of(letter.from_agent_id);
+
     // A peer's direct message passes unchanged; other types are wrapped with their type.
     let data = serde_json::from_str(letter.payload.get())
         .ok()
@@ -221,6 +227,7 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
         Some(Data { data }) => data.get().to_owned(),
         None => json!({ "type": letter.r#type, "payload": letter.payload }).to_string(),
     };
+
     let mut out = format!(r#"{{"type":"direct","from":"{from}","id":"#).into_bytes();
     write_string(&mut out, &letter.id);
     out.extend_from_slice(b",\"data\":");
@@ -244,6 +251,7 @@ pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
         }
         None => b"{\"type\":\"direct\"".to_vec(),
     };
+
     out.extend_from_slice(b",\"from\":\"server\",\"data\":{\"event\":");
     write_string(&mut out, event);
     out.extend_from_slice(b",\"payload\":");
@@ -254,6 +262,7 @@ pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
     {
         out.extend_from_slice(format!(",\"seq\":{seq}").as_bytes());
     }
+
     out.push(b'}');
     out
 }
@@ -307,6 +316,7 @@ impl Online {
             self.entries
                 .insert(agent, metas.iter().map(reference).collect());
         }
+
         self.room.change(
             come.into_iter()
                 .map(|(peer, entry)| (peer, Some(entry)))
@@ -321,6 +331,7 @@ impl Online {
         let Ok(Diff { joins, leaves }) = serde_json::from_str(payload.get()) else {
             return Vec::new();
         };
+
         let mut changes = Vec::new();
         for (agent, Metas { metas }) in joins {
             self.entries
@@ -334,6 +345,7 @@ impl Online {
                     .map(|(peer, entry)| (peer, Some(entry))),
             );
         }
+
         for (agent, Metas { metas }) in leaves {
             let Some(entries) = self.entries.get_mut(&agent) else {
                 continue;
@@ -345,6 +357,7 @@ impl Online {
                 changes.push((smol_str::format_smolstr!("{AGENT}{agent}"), None));
             }
         }
+
         self.room.change(changes).frames(channel, own)
     }
 }
@@ -373,6 +386,7 @@ mod tests {
         ] {
             assert_eq!(agent_of(&peer), Some(agent), "{peer}");
         }
+
         for peer in ["agent-researcher-001", "agent-", "agent", ID, "é"] {
             assert_eq!(agent_of(peer), None, "{peer}");
         }
@@ -387,6 +401,7 @@ mod tests {
             topic(&format!("tasks/{ID}/stream")),
             Ok(Some(format!("task_stream:{ID}")))
         );
+
         assert_eq!(topic("workflows/1"), Ok(None));
         for channel in [
             "tasks/",
@@ -412,6 +427,7 @@ mod tests {
             first["joined"],
             json!([{ "peerId": "agent-1", "metadata": { "name": "One" } }])
         );
+
         let mut change = |joins: Value, leaves: Value| -> Vec<Value> {
             let diff = raw(&json!({ "joins": joins, "leaves": leaves }));
             online
@@ -424,6 +440,7 @@ mod tests {
             change(json!({}), json!({ "1": { "metas": [meta("a", "One")] } })),
             Vec::<Value>::new()
         );
+
         let renamed = change(
             json!({ "1": { "metas": [meta("c", "Uno")] } }),
             json!({ "1": { "metas": [meta("b", "One")] } }),
@@ -445,6 +462,7 @@ mod tests {
                 .reference
                 .is_none()
         );
+
         let sent: Value = letter(ID.parse().unwrap(), &Json::of(&json!([1.5])))
             .parse()
             .unwrap();
@@ -452,6 +470,7 @@ mod tests {
             sent,
             json!({ "to_agent_id": ID, "type": "direct", "payload": { "data": [1.5] } })
         );
+
         let come = |kind: &str, payload: Value| {
             let letter =
                 json!({ "id": "m", "from_agent_id": ID, "type": kind, "payload": payload });
@@ -462,6 +481,7 @@ mod tests {
             come("direct", json!({ "data": null })),
             json!({ "type": "direct", "from": from, "id": "m", "data": null })
         );
+
         assert_eq!(
             come("offer", json!({ "data": 1 }))["data"],
             json!({ "type": "offer", "payload": { "data": 1 } })
@@ -472,6 +492,7 @@ mod tests {
             fields,
             json!({ "content": "a", "task_id": ID, "idempotency_key": "k" })
         );
+
         assert_eq!(chunk(json!(7)), Err(INVALID_CHUNK));
         let frame = parsed(&told(
             Some("c"),

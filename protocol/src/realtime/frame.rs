@@ -33,6 +33,7 @@ pub fn welcome(
         #[serde(skip_serializing_if = "Option::is_none")]
         metadata: Option<&'a Json>,
     }
+
     Json::of(&Welcome {
         r#type: "welcome",
         peer_id: peer,
@@ -57,8 +58,8 @@ pub fn published(request: &str, kept: &MessageStamp) -> Vec<u8> {
     out
 }
 
-/// The ack for a subscription to a channel with history. Live messages follow `seq`; `recovered` says whether all the
-/// requested history was available.
+/// The ack for a subscription to a channel with history. Live messages follow `seq`; `recovered`
+/// says whether all the requested history was available.
 #[must_use]
 pub fn subscribed(request: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
     let recovered = recovered
@@ -161,6 +162,7 @@ impl<'a> Message<'a> {
             out.extend_from_slice(b",\"fromMetadata\":");
             out.extend_from_slice(metadata.get().as_bytes());
         }
+
         out.extend_from_slice(b",\"data\":");
         out.extend_from_slice(self.data.get().as_bytes());
         if let Some(kept) = &self.kept {
@@ -220,6 +222,7 @@ pub fn say(
         out.extend_from_slice(b",\"channel\":");
         write_string(&mut out, channel);
     }
+
     out.extend_from_slice(b",\"data\":");
     out.extend_from_slice(data.as_bytes());
     out.push(b'}');
@@ -243,6 +246,7 @@ mod tests {
             r#"{"type":"welcome","peerId":"a","expiresAt":null,"serverTime":1,"maxMessageSize":65536}"#
         );
         assert_eq!(text(ack("\"r\"")), r#"{"type":"ack","requestId":"r"}"#);
+
         for problem in Problem::ALL {
             let frame: serde_json::Value =
                 serde_json::from_slice(&error(*problem, Some("\"r\""))).unwrap();
@@ -268,6 +272,7 @@ mod tests {
             frame(false),
             r#"{"type":"message","channel":"c/1","from":"a\"b","data":null}"#
         );
+
         assert_eq!(
             frame(true),
             r#"{"type":"message","channel":"c/1","from":"a\"b","fromMetadata":{"n":1},"data":null}"#
@@ -278,6 +283,7 @@ mod tests {
             text(out),
             r#"{"type":"direct","from":"a\"b","fromMetadata":{"n":1},"data":null}"#
         );
+
         let mut out = Vec::new();
         Message::read(&with_request(
             &say(7, "a", None, &Json::null(), None),
@@ -285,6 +291,7 @@ mod tests {
         ))
         .unwrap()
         .write_direct_frame(&mut out);
+
         assert_eq!(
             text(out),
             r#"{"type":"direct","from":"a","data":null,"requestId":"r"}"#
@@ -303,6 +310,7 @@ mod tests {
         Message::read(&json)
             .unwrap()
             .write_frame(&mut out, "c", true);
+
         let known = r#""id":"01010101-0101-0101-0101-010101010101","seq":7,"ts":1500"#;
         assert_eq!(
             text(out),
@@ -312,6 +320,7 @@ mod tests {
             text(published("\"r\"", &kept)),
             format!(r#"{{"type":"ack","requestId":"r",{known}}}"#)
         );
+
         assert_eq!(
             text(subscribed("1", 7, None)),
             r#"{"type":"ack","requestId":1,"seq":7}"#

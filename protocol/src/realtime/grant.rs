@@ -54,14 +54,16 @@ pub struct Claims {
         skip_serializing_if = "Option::is_none"
     )]
     pub peer_metadata: Option<Json>,
-    /// Makes this an end user's token, for these capabilities and agents. `channels` then defaults to none.
+    /// Makes this an end user's token, for these capabilities and agents. `channels` then defaults
+    /// to none.
     #[serde(
         default,
         deserialize_with = "targets",
         skip_serializing_if = "Option::is_none"
     )]
     pub targets: Option<Vec<String>>,
-    /// The tags of an end user's tasks, if it is an object. Older tokens may use the name for something else.
+    /// The tags of an end user's tasks, if it is an object. Older tokens may use the name for
+    /// something else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tags: Option<Json>,
 }
@@ -104,7 +106,8 @@ struct Terms {
     described: Option<Box<Described>>,
 }
 
-/// Peer metadata, and the presence entry that holds it. All channels of the connection share that entry.
+/// Peer metadata, and the presence entry that holds it. All channels of the connection share that
+/// entry.
 #[derive(Clone, Debug)]
 struct Described {
     metadata: Json,
@@ -132,8 +135,8 @@ pub fn check_metadata(metadata: Option<&Json>, bytes_max: usize) -> Result<(), D
 }
 
 impl Claims {
-    /// Checks what does not depend on the token's key. Returns its subject, and its expiry in Unix seconds. The caller
-    /// checks the subject, as a peer's id or as an end user's name.
+    /// Checks what does not depend on the token's key. Returns its subject, and its expiry in Unix
+    /// seconds. The caller checks the subject, as a peer's id or as an end user's name.
     pub fn check(&self, now: Timestamp) -> Result<(String, i64), Denied> {
         #[allow(
             clippy::cast_precision_loss,
@@ -148,11 +151,13 @@ impl Claims {
         if exp <= now_s {
             return Err(Denied::Expired);
         }
+
         #[allow(clippy::cast_precision_loss, reason = "a day has few seconds")]
         let latest = now_s + LIFETIME_MAX_S as f64 + CLOCKS_DIFFER_S;
         if exp > latest || self.nbf.is_some_and(|nbf| nbf > now_s + NOT_BEFORE_S) {
             return Err(Denied::Invalid);
         }
+
         check_metadata(self.metadata.as_ref(), METADATA_BYTES_MAX)?;
         check_metadata(self.peer_metadata.as_ref(), PEER_METADATA_BYTES_MAX)?;
         #[allow(clippy::cast_possible_truncation, reason = "it is within a day of now")]
@@ -175,6 +180,7 @@ impl Claims {
         {
             return Err(Denied::Outside);
         }
+
         let actions = match &self.permissions {
             Some(names) => Actions::named(names.iter().map(String::as_str)).and(key.actions),
             None => key.actions,
@@ -187,6 +193,7 @@ impl Claims {
             channels: channels.map(Box::new),
             described,
         };
+
         Ok(Grant {
             key,
             peer: peer.into(),
@@ -235,6 +242,7 @@ impl Grant {
             created_at: app.created_at,
             revoked_at: None,
         };
+
         let expires_at = principal
             .expires_at
             .map(|end| end.unix_ms().div_euclid(1_000));
@@ -244,12 +252,14 @@ impl Grant {
             channels: None,
             described,
         };
+
         let may_write = principal.scopes.allows(Scope::Write);
         let actions = if may_write {
             Actions::ALL
         } else {
             Actions::of(&[Action::Subscribe, Action::Presence])
         };
+
         Self {
             key: Arc::new(key),
             peer,
@@ -370,6 +380,7 @@ mod tests {
                 .extend(more.as_object().unwrap().clone());
             granted(claims, &["**"], &["publish"]).err()
         };
+
         for (more, denied) in [
             (json!({}), None),
             (json!({ "exp": 1_800_000_000.5 }), None),
@@ -407,6 +418,7 @@ mod tests {
             token(&["other/1"], &["publish"]).err(),
             Some(Denied::Outside)
         );
+
         let grant = token(&["room/1", "other/1"], &["publish", "send"]).unwrap();
         for (channel, problem) in [
             ("room/1", None),
@@ -420,6 +432,7 @@ mod tests {
                 "{channel}"
             );
         }
+
         assert_eq!(grant.may(Action::Send), Err(Problem::ActionNotPermitted));
         assert_eq!(
             grant.may_on(Action::Subscribe, "room/1"),
@@ -431,6 +444,7 @@ mod tests {
             &["subscribe"],
         )
         .unwrap();
+
         assert_eq!(grant.may_on(Action::Subscribe, "room/2"), Ok(()));
         for (pattern, may) in [
             ("room/*", true),

@@ -1,4 +1,5 @@
-//! Interventions: stored questions to a person, each with an addressee, a deadline and an optional default answer.
+//! Interventions: stored questions to a person, each with an addressee, a deadline and an optional
+//! default answer.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -134,6 +135,7 @@ impl Question {
         check_peer(&to)?;
         check_peer(from)?;
         key.as_deref().map(check_key).transpose()?;
+
         let fits = |default: &Json| {
             options
                 .as_ref()
@@ -142,15 +144,18 @@ impl Question {
         if !(1..=DEADLINE_MS_MAX).contains(&deadline_ms) {
             return Err(INVALID_DEADLINE);
         }
+
         if options
             .as_ref()
             .is_some_and(|options| options.is_empty() || options.len() > OPTIONS_MAX)
         {
             return Err(INVALID_OPTIONS);
         }
+
         if default.as_ref().is_some_and(|default| !fits(default)) {
             return Err(INVALID_DEFAULT);
         }
+
         let ts = now.unix_ms();
         let deadline = ts + i64::try_from(deadline_ms).unwrap_or(i64::MAX);
         let status = Status::Open;
@@ -180,6 +185,7 @@ impl Intervention {
         if self.to != by {
             return Err(Problem::NoQuestion);
         }
+
         if self.status == Status::Answered
             && self
                 .answer
@@ -189,9 +195,11 @@ impl Intervention {
             // A retry: the first acknowledgement may have been lost.
             return Ok(None);
         }
+
         if self.status != Status::Open || now.unix_ms() >= self.deadline {
             return Err(Problem::AlreadyAnswered);
         }
+
         if self
             .options
             .as_ref()
@@ -199,6 +207,7 @@ impl Intervention {
         {
             return Err(Problem::NoSuchOption);
         }
+
         Ok(Some(self.settled(Status::Answered, Some(answer), now)))
     }
 
@@ -241,11 +250,13 @@ impl Intervention {
             answer: Option<&'a Json>,
             ts: Option<i64>,
         }
+
         if self.status == Status::Open {
             let mut frame = br#"{"type":"intervention","#.to_vec();
             frame.extend_from_slice(&Json::of(self).as_bytes()[1..]);
             return Json::from_trusted_bytes(frame.into());
         }
+
         let Self {
             id,
             status,
@@ -254,6 +265,7 @@ impl Intervention {
             settled,
             ..
         } = self;
+
         let r#type = "intervention_reply";
         Json::of(&Settled {
             r#type,
@@ -320,6 +332,7 @@ mod tests {
             answer(&asked, "eve", json!("yes"), 1),
             Err(Problem::NoQuestion)
         );
+
         assert_eq!(
             answer(&asked, "ada", json!("maybe"), 1),
             Err(Problem::NoSuchOption)
@@ -328,12 +341,14 @@ mod tests {
             answer(&asked, "ada", json!("yes"), 100),
             Err(Problem::AlreadyAnswered)
         );
+
         let spaced = Json::from_trusted_bytes(br#"{ "only" : 1 }"#.to_vec().into());
         let answered = asked.answer("ada", spaced, at(99)).unwrap().unwrap();
         assert_eq!(
             (answered.status, answered.settled),
             (Status::Answered, Some(1_099))
         );
+
         assert_eq!(
             answer(&answered, "ada", json!({ "only": 1 }), 500),
             Ok(None)
@@ -355,6 +370,7 @@ mod tests {
             ended(json!({ "default": null })),
             (Status::Default, Some(Json::null()))
         );
+
         let asked = ask(json!({})).unwrap();
         assert_eq!(asked.cancel(at(1)).status, Status::Cancelled);
         let frame: Value = asked.frame().parse().unwrap();
@@ -362,6 +378,7 @@ mod tests {
             (&frame["type"], &frame["question"]),
             (&json!("intervention"), &json!("Pay?"))
         );
+
         let frame: Value = asked.end(at(100)).frame().parse().unwrap();
         assert_eq!(
             (&frame["type"], &frame["status"]),

@@ -1,8 +1,10 @@
-//! Channel history: numbering messages as they are stored, and ordering them as a node receives them.
+//! Channel history: numbering messages as they are stored, and ordering them as a node receives
+//! them.
 //!
-//! The store assigns the numbers. Unlike a task stream, a channel needs no owner: most are quiet, and a publication
-//! shares its transaction with whatever else waits. Nodes may receive messages out of order or miss some. Each delivers
-//! them once and in order, and reads a gap from the store if it does not fill within 50 ms.
+//! The store assigns the numbers. Unlike a task stream, a channel needs no owner: most are quiet,
+//! and a publication shares its transaction with whatever else waits. Nodes may receive messages
+//! out of order or miss some. Each delivers them once and in order, and reads a gap from the store
+//! if it does not fill within 50 ms.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,7 +18,8 @@ use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::terms::Lane;
 
-/// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and age limits.
+/// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and
+/// age limits.
 pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum messages buffered behind a gap. Later ones are read from the store.
 const EARLY_MAX: usize = 1_024;
@@ -128,6 +131,7 @@ impl Batch {
         if let Some(known) = key.and_then(|key| self.known.get(&(*channel, key))) {
             return Stored::Before(*known);
         }
+
         let position = self.positions.entry(*channel).or_default();
         position.seq += 1;
         position.bytes += said.as_bytes().len() as u64;
@@ -136,6 +140,7 @@ impl Batch {
             seq: position.seq,
             ts: now.unix_ms(),
         };
+
         if let Some(key) = key {
             self.known.insert((*channel, *key), kept);
         }
@@ -199,17 +204,20 @@ impl<T> InOrder<T> {
                 ..Self::default()
             };
         }
+
         self.position_at = now_ms;
         self.heard_of = self.heard_of.max(seq);
         if self.position.is_some_and(|position| seq <= position) {
             return Vec::new();
         }
+
         if self.position.is_some_and(|position| position + 1 == seq) {
             self.position = Some(seq);
             let mut next = vec![message];
             next.extend(self.next());
             return next;
         }
+
         self.early.insert(seq, message);
         if self.early.len() > EARLY_MAX {
             self.early.pop_last();
@@ -259,6 +267,7 @@ mod tests {
             None,
             "nothing is missing before it is known where to begin"
         );
+
         assert_eq!(order.begin(6, 0), [0; 0]);
         assert_eq!(order.gap(), Some((6, 7)));
         assert_eq!(order.hear(7, 0, 7, 0), [7, 8]);
@@ -266,6 +275,7 @@ mod tests {
             (order.hear(7, 0, 7, 0), order.hear(8, 0, 8, 0)),
             (Vec::new(), Vec::new())
         );
+
         assert_eq!(order.hear(9, 0, 9, 0), [9]);
         assert_eq!(order.hear(12, 0, 12, 0), [0; 0]);
         assert_eq!(order.gap(), Some((9, 11)));
@@ -308,6 +318,7 @@ mod tests {
             key: key.map(|key| [key; 32]),
             said: Json::null(),
         };
+
         let kept = |n: u8, seq| MessageStamp {
             id: MessageId::from_bytes([n; 16]),
             seq,
@@ -317,6 +328,7 @@ mod tests {
             batch.take(&publication(1, Some(7))),
             Stored::New(kept(1, 1))
         );
+
         assert_eq!(batch.take(&publication(2, None)), Stored::New(kept(2, 2)));
         assert_eq!(
             batch.take(&publication(3, Some(7))),

@@ -1,9 +1,11 @@
-//! Realtime channels at `/v1`: an app's peers subscribe, publish, track presence and send direct messages.
+//! Realtime channels at `/v1`: an app's peers subscribe, publish, track presence and send direct
+//! messages.
 //!
 //! # Layout
 //! * [`app`]: apps and keys; [`grant`]: a connection's permissions
 //! * [`names`], [`pattern`]: name validation and wildcards
-//! * [`request`]: client frames; [`frame`]: server frames; [`problem`]: error codes; [`catalog`]: frame schemas
+//! * [`request`]: client frames; [`frame`]: server frames; [`problem`]: error codes; [`catalog`]:
+//!   frame schemas
 //! * [`room`]: presence in a channel
 //! * [`namespace`]: history and group settings; [`log`]: numbering and ordering of history
 //! * [`bridge`]: the mapping to agents and tasks
@@ -25,5 +27,6 @@ pub mod room;
 
 /// Maximum size of a message's `data` as decoded UTF-8. Advertised in `welcome`.
 pub const DATA_BYTES_MAX: usize = 65_536;
-/// Maximum size of a client frame. Larger than the data limit, because some clients escape three bytes as six.
+/// Maximum size of a client frame. Larger than the data limit, because some clients escape three
+/// bytes as six.
 pub const FRAME_BYTES_MAX: usize = 4 * DATA_BYTES_MAX;

@@ -3,7 +3,8 @@
 use super::problem::Problem;
 
 pub const CHANNEL_CHARS_MAX: usize = 256;
-/// Maximum length of a peer id. It is in bytes, because the id is a key of presence, which other nodes bound.
+/// Maximum length of a peer id. It is in bytes, because the id is a key of presence, which other
+/// nodes bound.
 pub const PEER_BYTES_MAX: usize = 128;
 /// Channel prefixes reserved for the server, matched case-insensitively.
 const RESERVED: [&str; 3] = ["_metered/", "_internal/", "_system/"];
@@ -22,6 +23,7 @@ pub fn check_channel(name: &str) -> Result<(), Problem> {
     {
         return Err(Problem::InvalidChannel);
     }
+
     let begins = |prefix: &&str| {
         name.get(..prefix.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
@@ -63,6 +65,7 @@ mod tests {
         ] {
             assert_eq!(check_channel(name).err(), problem, "{name}");
         }
+
         for (id, fits) in [
             ("agent-1", true),
             ("a b", true),

@@ -1,4 +1,5 @@
-//! Namespaces enable history and work-sharing groups by channel prefix. Both extend the hosted service's protocol.
+//! Namespaces enable history and work-sharing groups by channel prefix. Both extend the hosted
+//! service's protocol.
 
 use serde::{Deserialize, Serialize};
 
@@ -86,7 +87,8 @@ pub struct SubscribeOptions {
 }
 
 impl SubscribeOptions {
-    /// Fills in the options that the channel's name has. A field wins, so a client can resume under the same name.
+    /// Fills in the options that the channel's name has. A field wins, so a client can resume under
+    /// the same name.
     #[must_use]
     pub fn or(self, of_name: Self) -> Self {
         Self {
@@ -103,8 +105,8 @@ pub fn is_group(name: &str) -> bool {
     !name.is_empty() && name.len() <= GROUP_BYTES_MAX && name.chars().all(is_printable)
 }
 
-/// Splits options off a channel name, for clients that have no fields for them: `jobs?group=researchers`,
-/// `room?last=10`. `None` for an ordinary name.
+/// Splits options off a channel name, for clients that have no fields for them:
+/// `jobs?group=researchers`, `room?last=10`. `None` for an ordinary name.
 #[must_use]
 pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Problem>)> {
     let (channel, query) = name
@@ -119,6 +121,7 @@ pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Probl
     if !params.iter().any(|(name, _)| is_wish(name)) {
         return None;
     }
+
     let mut wishes = SubscribeOptions::default();
     for (name, _) in params.iter() {
         let text = params.text(name).unwrap_or_default().trim();
@@ -137,6 +140,7 @@ pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Probl
             _ => return Some((channel, Err(UNKNOWN_OPTION))),
         }
     }
+
     Some((channel, Ok(wishes)))
 }
 
@@ -156,6 +160,7 @@ mod tests {
             namespace("jobs/urgent/"),
             namespace("é/"),
         ];
+
         let found = |channel| of(&all, channel).map(|namespace| namespace.prefix.as_str());
         for (channel, prefix) in [
             ("jobs", Some("jobs")),
@@ -179,6 +184,7 @@ mod tests {
                 slots: None,
             })
         };
+
         for (name, read) in [
             (
                 "jobs?group=researchers",

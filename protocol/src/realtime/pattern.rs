@@ -1,7 +1,8 @@
-//! Channel name patterns: `*` matches any run without `/`, `**` any run, and a backslash escapes the next character.
+//! Channel name patterns: `*` matches any run without `/`, `**` any run, and a backslash escapes
+//! the next character.
 //!
-//! Matching never backtracks: a bit set tracks all pattern positions at once, so time grows with the lengths of name
-//! and pattern, not with their product.
+//! Matching never backtracks: a bit set tracks all pattern positions at once, so time grows with
+//! the lengths of name and pattern, not with their product.
 
 use super::names::{CHANNEL_CHARS_MAX, is_printable};
 
@@ -70,6 +71,7 @@ impl Pattern {
         if length == 0 || length > PATTERN_CHARS_MAX || !text.chars().all(is_printable) {
             return Err(InvalidPattern);
         }
+
         let mut parts = Vec::with_capacity(length);
         let mut characters = text.chars();
         while let Some(character) = characters.next() {
@@ -85,6 +87,7 @@ impl Pattern {
             };
             parts.push(part);
         }
+
         Ok(Self(parts.into()))
     }
 
@@ -121,6 +124,7 @@ impl Pattern {
                 None => return read.next().is_none(),
             }
         };
+
         let mut runs = Places::default();
         let mut any = Places::default();
         let mut characters = Vec::new();
@@ -131,6 +135,7 @@ impl Pattern {
                 Part::Char(character) => characters.push((*character, at)),
             }
         }
+
         characters.sort_unstable();
         let all = runs.either(&any);
         let mut places_of: Vec<(char, Places)> = Vec::new();
@@ -142,11 +147,14 @@ impl Pattern {
                 places.insert(at);
             }
         }
-        // A wildcard also matches the empty string. Wildcards are never adjacent, so one step suffices.
+
+        // A wildcard also matches the empty string. Wildcards are never adjacent, so one step
+        // suffices.
         let past_empty_runs = |places: Places| places.either(&places.both(&all).next());
         let mut places = Places::default();
         places.insert(wide);
         places = past_empty_runs(places);
+
         for part in read {
             let stays = if matches!(part, Part::Any | Part::Char('/')) {
                 &any
@@ -160,11 +168,13 @@ impl Pattern {
             {
                 next = next.either(&places.both(&places_of[found].1).next());
             }
+
             places = past_empty_runs(next);
             if places == Places::default() {
                 return false;
             }
         }
+
         places.has(self.0.len())
     }
 }
@@ -218,6 +228,7 @@ mod tests {
                 .iter()
                 .for_each(|name| assert!(!pattern(text).matches(name), "{text} {name}"));
         }
+
         for invalid in ["", "a\nb", &"a".repeat(257)] {
             assert!(Pattern::parse(invalid).is_err(), "{invalid:?}");
         }

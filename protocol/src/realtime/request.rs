@@ -153,9 +153,11 @@ fn wishes(envelope: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
                 .is_some_and(|(_, options)| options.is_ok_and(|options| options.group.is_some()))
         })
     };
+
     if slots.is_some_and(|slots| slots > SLOTS_MAX || group.is_none() && !names_group()) {
         return Err(INVALID_SLOTS);
     }
+
     Ok(SubscribeOptions {
         slots,
         from: since.map(Start::Since).or_else(|| last.map(Start::Last)),
@@ -199,6 +201,7 @@ pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
     let Ok(envelope) = serde_json::from_str::<Envelope<'_>>(frame) else {
         return malformed;
     };
+
     let id = envelope.request_id.filter(|id| id.get() != "null");
     let is_id = |id: &RawValue| {
         text(Some(id)).is_some_and(|id| (1..=REQUEST_ID_CHARS_MAX).contains(&id.chars().count()))
@@ -206,6 +209,7 @@ pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
     if id.is_some_and(|id| !is_id(id)) {
         return malformed;
     }
+
     Request {
         id,
         asked: asked(frame, &envelope),
@@ -222,6 +226,7 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, 
         let data = envelope.data.ok_or(Problem::MissingData)?;
         check_data(data.get()).map(|()| data)
     };
+
     let settle = |act| {
         let delivery = envelope
             .delivery
@@ -230,6 +235,7 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, 
             .map(|delivery| ClientRequest::Settle(delivery, act))
             .ok_or(INVALID_DELIVERY)
     };
+
     let kind = text(envelope.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
         "subscribe" => Ok(ClientRequest::Subscribe {
@@ -294,6 +300,7 @@ pub fn data_bytes(json: &str) -> usize {
     if bytes <= DATA_BYTES_MAX {
         return bytes;
     }
+
     let text = json.as_bytes();
     let mut at = 0;
     while let Some(found) = memchr::memchr(b'\\', &text[at..]) {
@@ -313,6 +320,7 @@ pub fn data_bytes(json: &str) -> usize {
         };
         at += if unit.is_some() { 6 } else { 2 };
     }
+
     bytes
 }
 
@@ -419,6 +427,7 @@ mod tests {
                 "{frame}"
             );
         }
+
         assert_eq!(
             problem(&format!("{}1{}", "[".repeat(99), "]".repeat(99))),
             Some(Problem::MalformedMessage)
@@ -440,6 +449,7 @@ mod tests {
             publish(&"a".repeat(fitting + 1)),
             Some(Problem::DataTooLarge)
         );
+
         for (written, bytes) in [(r"\u00e9", 2), (r"\u20ac", 3), (r"\ud83d\ude00", 4)] {
             assert_eq!(publish(&written.repeat(fitting / bytes)), None, "{written}");
             assert_eq!(
@@ -448,6 +458,7 @@ mod tests {
                 "{written}"
             );
         }
+
         assert_eq!(
             publish(&r"\\u00e9".repeat(fitting / 7 + 1)),
             Some(Problem::DataTooLarge)

@@ -1,7 +1,8 @@
 //! Channel presence for one node's subscribers: a snapshot, then joins and leaves.
 //!
-//! A peer appears once, however many connections it has. Clients drop the connection on a frame over 1 MiB and would
-//! get the same frame on reconnect, so large snapshots omit metadata and large diffs are split.
+//! A peer appears once, however many connections it has. Clients drop the connection on a frame
+//! over 1 MiB and would get the same frame on reconnect, so large snapshots omit metadata and large
+//! diffs are split.
 
 use bytes::Bytes;
 use smol_str::SmolStr;
@@ -78,12 +79,14 @@ impl News {
         });
         let mut frames: Vec<(Vec<&Json>, Vec<&Json>)> = Vec::new();
         let mut bytes = usize::MAX;
+
         for (entry, has_joined) in all {
             bytes = bytes.saturating_add(entry.as_bytes().len() + 1);
             if bytes > ENTRIES_BYTES_MAX {
                 frames.push((Vec::new(), Vec::new()));
                 bytes = entry.as_bytes().len() + 1;
             }
+
             if let Some((joined, left)) = frames.last_mut() {
                 if has_joined {
                     joined.push(entry)
@@ -92,6 +95,7 @@ impl News {
                 }
             }
         }
+
         frames
             .iter()
             .map(|(joined, left)| frame(channel, joined, left))
@@ -150,15 +154,18 @@ impl Room {
                 }
             }
         }
+
         if gone > 0 {
             self.peers.retain(|(_, entry)| *entry != Json::null());
         }
+
         if !come.is_empty() {
             self.peers
                 .reserve_exact(if self.peers.is_empty() { come.len() } else { 0 });
             self.peers.extend(come);
             self.peers.sort_by(|(a, _), (b, _)| a.cmp(b));
         }
+
         if !news.is_empty() {
             self.snapshot = None;
         }
@@ -185,7 +192,8 @@ impl Room {
         self.peers.is_empty()
     }
 
-    /// The `presence` frame for a joining peer, listing all others. Most of the returned slices are shared.
+    /// The `presence` frame for a joining peer, listing all others. Most of the returned slices are
+    /// shared.
     pub fn snapshot(&mut self, channel: &str, own: &str) -> Vec<Bytes> {
         let place = self
             .peers
@@ -198,10 +206,12 @@ impl Room {
             _ => 0..0,
         };
         let mut parts = vec![entries.slice(..own.start), entries.slice(own.end..)];
+
         // Drop the trailing comma.
         if let Some(last) = parts.iter_mut().rev().find(|part| !part.is_empty()) {
             *last = last.slice(..last.len() - 1);
         }
+
         parts.insert(0, head(channel).into());
         parts.push(Bytes::from_static(b"],\"left\":[]}"));
         parts.retain(|part| !part.is_empty());
@@ -221,12 +231,14 @@ impl Snapshot {
         let is_whole = bytes <= ENTRIES_BYTES_MAX;
         let mut entries = Vec::with_capacity(bytes.min(IDS_BYTES_MAX));
         let mut ends = Vec::with_capacity(peers.len());
+
         for (peer, shown) in peers {
             if is_whole {
                 entries.extend_from_slice(shown.as_bytes());
             } else {
                 entries.extend_from_slice(entry(peer, None).as_bytes());
             }
+
             entries.push(b',');
             if entries.len() > IDS_BYTES_MAX {
                 entries.truncate(ends.last().copied().unwrap_or(0));
@@ -234,6 +246,7 @@ impl Snapshot {
             }
             ends.push(entries.len());
         }
+
         Self {
             entries: entries.into(),
             ends,
@@ -276,12 +289,14 @@ mod tests {
             come("c", None),
         ]);
         assert_eq!((news.joined.len(), news.left.len()), (3, 0));
+
         for own in ["a", "b", "c", "d"] {
             let frame = snapshot(&mut room, own);
             let others = ["a", "b", "c"].into_iter().filter(|other| *other != own);
             assert_eq!(ids(&frame["joined"]), others.map(str::to_owned).collect());
             assert_eq!(frame["left"], serde_json::json!([]));
         }
+
         // Another connection of a peer that is there; one that was not there.
         assert!(
             room.change(vec![come("a", None), ("x".into(), None)])
@@ -292,6 +307,7 @@ mod tests {
             (news.are_of("d"), news.are_of("b"), news.are_of("a")),
             (true, true, false)
         );
+
         assert!(
             !String::from_utf8(news.frames("c", "d").concat())
                 .unwrap()
@@ -302,6 +318,7 @@ mod tests {
             String::from_utf8(frames.concat()).unwrap(),
             r#"{"type":"presence","channel":"c","joined":[{"peerId":"d"}],"left":[{"peerId":"b","metadata":{"name":"B"}}]}"#
         );
+
         assert_eq!(
             (room.len(), room.get("b"), room.get("d")),
             (3, None, Some(&entry("d", None)))
@@ -320,6 +337,7 @@ mod tests {
         let news = room.change(peers);
         let frames = news.frames("c", "");
         assert!(frames.iter().all(|frame| frame.len() < 600_000));
+
         let told: usize = frames
             .iter()
             .map(|frame| ids(&serde_json::from_slice::<Value>(frame).unwrap()["joined"]).len())
@@ -333,6 +351,7 @@ mod tests {
             ),
             (999, None)
         );
+
         let many = (0..60_000).map(|n| come(&format!("p{n}"), None)).collect();
         room.change(many);
         assert!(room.snapshot("c", "p1").concat().len() < 1_048_576);

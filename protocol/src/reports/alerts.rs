@@ -1,5 +1,5 @@
-//! Alert rules, as pure functions. A condition is reported when it begins, worsens and clears. It must improve by a
-//! margin to clear, so a value near a threshold does not flap.
+//! Alert rules, as pure functions. A condition is reported when it begins, worsens and clears. It
+//! must improve by a margin to clear, so a value near a threshold does not flap.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -33,26 +33,27 @@ text_forms! {
 pub struct AlertSettings {
     /// How often the node checks the alert conditions.
     pub every_ms: u64,
-    /// The percentage of failed tasks at which the node raises an alert with the severity `error`. The percentage is
-    /// calculated from the tasks that completed or failed in the last 15 minutes.
+    /// The percentage of failed tasks at which the node raises an alert with the severity `error`.
+    /// The percentage is calculated from the tasks that completed or failed in the last 15 minutes.
     pub failure_error_percent: u64,
-    /// The percentage of failed tasks at which the node raises an alert with the severity `warning`.
+    /// The percentage of failed tasks at which the node raises an alert with the severity
+    /// `warning`.
     pub failure_warning_percent: u64,
-    /// How many tasks must have completed or failed in the last 15 minutes before the node can raise an alert about the
-    /// failure rate.
+    /// How many tasks must have completed or failed in the last 15 minutes before the node can
+    /// raise an alert about the failure rate.
     pub failure_tasks_min: u64,
-    /// The node warns that an agent has stalled only if the agent has at least this many open tasks. See also
-    /// `alerts.stalled_minutes`.
+    /// The node warns that an agent has stalled only if the agent has at least this many open
+    /// tasks. See also `alerts.stalled_minutes`.
     pub stalled_open_min: u64,
     /// How many minutes an agent can go without completing a task before it counts as stalled.
     pub stalled_minutes: u64,
-    /// How long tasks can wait without a worker before the node raises an alert. The same delay applies to hosted agents
-    /// that have no host.
+    /// How long tasks can wait without a worker before the node raises an alert. The same delay
+    /// applies to hosted agents that have no host.
     pub no_worker_ms: u64,
     /// The maximum number of active alerts. Further alerts are not reported.
     pub conditions_max: usize,
-    /// How many agents the node examines each time that it checks the alert conditions. If there are more agents, the
-    /// next check continues where the previous check stopped.
+    /// How many agents the node examines each time that it checks the alert conditions. If there
+    /// are more agents, the next check continues where the previous check stopped.
     pub agents_per_round: usize,
 }
 
@@ -74,7 +75,8 @@ impl Default for AlertSettings {
 
 /// Time over which failures and dead letters are counted, in minutes.
 pub const WINDOW_MINUTES: i64 = 15;
-/// Below this, the next large task fails, or SQLite's next copy of its write-ahead log into the database.
+/// Below this, the next large task fails, or SQLite's next copy of its write-ahead log into the
+/// database.
 pub const FREE_BYTES_MIN: u64 = 8 << 20;
 pub const FREE_BYTES_LOW: u64 = 256 << 20;
 
@@ -160,7 +162,9 @@ pub fn failure_rate(
         window.tasks_failed > 0
             && window.tasks_failed.saturating_mul(100) >= ended.saturating_mul(percent)
     };
-    // Hysteresis: an active alert lasts until the rate is a fifth below the threshold or the window has no failures.
+
+    // Hysteresis: an active alert lasts until the rate is a fifth below the threshold or the window
+    // has no failures.
     let goes_on = |percent: u64| reaches(percent.saturating_mul(4) / 5);
     let enough = ended >= settings.failure_tasks_min.max(1);
     let error = settings.failure_error_percent;
@@ -342,8 +346,8 @@ impl ActiveAlerts {
             .collect()
     }
 
-    /// Records the current severity and returns the change to report. A lower severity is not reported. The node's
-    /// own alerts are few, and always have room.
+    /// Records the current severity and returns the change to report. A lower severity is not
+    /// reported. The node's own alerts are few, and always have room.
     pub fn note(
         &mut self,
         condition: Condition,
@@ -410,6 +414,7 @@ mod tests {
         assert_eq!(part(&all), [agent(3), agent(4)]);
         assert_eq!(part(&all), [agent(5)]);
         assert_eq!(part(&all), [agent(1), agent(2)]);
+
         let rest: BTreeSet<AgentId> = [3, 4].map(agent).into();
         assert_eq!(part(&rest), [agent(3), agent(4)], "to the end exactly");
         assert_eq!(part(&all), [agent(1), agent(2)]);
@@ -456,6 +461,7 @@ mod tests {
             Some(Severity::Error),
             "45 % of 50 %"
         );
+
         assert_eq!(
             now(7, 3, Some(Severity::Error)),
             Some(Severity::Warning),
@@ -466,12 +472,14 @@ mod tests {
             Some(Severity::Warning),
             "23 % of 25 %"
         );
+
         assert_eq!(now(17, 3, Some(Severity::Warning)), None, "15 %");
         assert_eq!(
             now(0, 0, Some(Severity::Error)),
             None,
             "nothing ended for 15 minutes"
         );
+
         assert_eq!(stalled(8, 0, &settings, true), Some(Severity::Warning));
         assert_eq!(stalled(8, 0, &settings, false), None);
         assert_eq!(stalled(10, 0, &settings, false), Some(Severity::Warning));
@@ -491,6 +499,7 @@ mod tests {
             note(Some(Severity::Warning)),
             Some(Change::Raised(Severity::Warning))
         );
+
         assert_eq!(note(Some(Severity::Warning)), None);
         assert_eq!(
             note(Some(Severity::Error)),
@@ -503,6 +512,7 @@ mod tests {
             note(Some(Severity::Error)),
             Some(Change::Raised(Severity::Error))
         );
+
         assert_eq!(
             book.note(
                 (Subject::Owner(None), Kind::Quota),
@@ -512,6 +522,7 @@ mod tests {
             None,
             "no room"
         );
+
         assert!(
             book.note((Subject::Node, Kind::DiskFull), Some(Severity::Critical), 1)
                 .is_some()
@@ -529,6 +540,7 @@ mod tests {
             [899, 900, 999, 1_000].map(|bytes| quota(bytes, 1_000, false)),
             [None, warning, warning, error]
         );
+
         assert_eq!(
             [799, 800].map(|bytes| quota(bytes, 1_000, true)),
             [None, warning]

@@ -1,14 +1,16 @@
-//! Figures of agent activity, counted as events happen and shown over periods. Pure counting, aligning and summing; the
-//! store persists them.
+//! Figures of agent activity, counted as events happen and shown over periods. Pure counting,
+//! aligning and summing; the store persists them.
 //!
-//! Each event is added to its minute, hour and day at once, so there is no rollup job to fall behind and the intervals
-//! always agree. Minutes are kept for 25 hours, hours for 92 days (the 90-day heatmap needs them) and days forever.
-//! Clients choose capability names, so an agent has at most 100 a day and the rest count as `(other)`.
+//! Each event is added to its minute, hour and day at once, so there is no rollup job to fall
+//! behind and the intervals always agree. Minutes are kept for 25 hours, hours for 92 days (the
+//! 90-day heatmap needs them) and days forever. Clients choose capability names, so an agent has at
+//! most 100 a day and the rest count as `(other)`.
 //!
-//! * A task counts for its provider, who does the work and earns by it. A reassigned task counts for both providers and
-//!   once in the totals. `success_rate` omits cancelled tasks; `avg_duration_ms` covers completed ones.
-//! * A message counts for sender and recipient when it is accepted; a deduplicated repeat does not count. A dead letter
-//!   counts for its recipient, whom the alert concerns.
+//! * A task counts for its provider, who does the work and earns by it. A reassigned task counts
+//!   for both providers and once in the totals. `success_rate` omits cancelled tasks;
+//!   `avg_duration_ms` covers completed ones.
+//! * A message counts for sender and recipient when it is accepted; a deduplicated repeat does not
+//!   count. A dead letter counts for its recipient, whom the alert concerns.
 
 mod view;
 
@@ -131,6 +133,7 @@ impl Event<'_> {
                 global,
             )
         };
+
         let about = |agent, figures| (agent, SmolStr::default(), figures, true);
         match *self {
             Event::TaskCreated(task) => of(task, created, true),

@@ -30,8 +30,9 @@ pub struct QueueLoad {
 }
 
 impl QueueLoad {
-    /// Whether tasks wait and none runs, unless the workers for them are all busy with other queues. `pools` has the
-    /// connected workers by normalized capability. A worker with a free slot does not count: it may not take these tasks.
+    /// Whether tasks wait and none runs, unless the workers for them are all busy with other
+    /// queues. `pools` has the connected workers by normalized capability. A worker with a free
+    /// slot does not count: it may not take these tasks.
     #[must_use]
     pub fn has_no_worker(&self, pools: &BTreeMap<String, PoolRow>) -> bool {
         let is_busy = pools
@@ -78,6 +79,7 @@ mod tests {
             };
             BTreeMap::from([("chat".to_owned(), row)])
         };
+
         for (case, waiting, running, version, pools, expected) in [
             ("nobody is connected", 1, 0, None, BTreeMap::new(), true),
             ("nothing waits", 0, 0, None, BTreeMap::new(), false),

@@ -1,5 +1,5 @@
-//! The allowances and wait lanes within one batch. The store locks and reads what is [`Admission::take_wanted`],
-//! and writes the [`RuleChanges`] with the jobs.
+//! The allowances and wait lanes within one batch. The store locks and reads what is
+//! [`Admission::take_wanted`], and writes the [`RuleChanges`] with the jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -17,11 +17,13 @@ use crate::tasks::record::amounts::ONE;
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::terms::Lane;
 
-/// An allowance with room and waiting jobs is looked at again so soon, since an admitted job may never be claimed.
+/// An allowance with room and waiting jobs is looked at again so soon, since an admitted job may
+/// never be claimed.
 const RECHECK_MS: i64 = 1_000;
 /// The end of a claim makes room at once. This is for a claim whose task was damaged.
 const FULL_RECHECK_MS: i64 = 60_000;
-/// A wait lane admits no more jobs while its last one waits for a worker, but for no longer than this.
+/// A wait lane admits no more jobs while its last one waits for a worker, but for no longer than
+/// this.
 const ADMITTED_MS_MAX: i64 = 5_000;
 /// Jobs that a batch reads from wait lanes.
 const ROWS_MAX: usize = 512;
@@ -125,7 +127,8 @@ impl<'a> Admission<'a> {
         Some(self.needs.entry(job.id).or_insert(needs.into()).clone())
     }
 
-    /// What a job needs for its next claim. Only the first is a start, and a budget that fails holds nothing.
+    /// What a job needs for its next claim. Only the first is a start, and a budget that fails
+    /// holds nothing.
     fn next_needs(&mut self, job: &Job) -> Vec<Need<'a>> {
         let Some(all) = self.all_needs(job) else {
             return Vec::new();
@@ -151,6 +154,7 @@ impl<'a> Admission<'a> {
         let Some(needs) = self.all_needs(job) else {
             return true;
         };
+
         needs.iter().all(|need| match need.bound {
             Bound::Use(cap) => {
                 cap.spent_at > 0
@@ -167,7 +171,8 @@ impl<'a> Admission<'a> {
 
     /// Asks for the allowances that decide about a job's next claim, or that count its last.
     pub fn want(&mut self, job: &Job, purpose: Purpose) {
-        // A budget that fails decides nothing here, but a claim that says it has room saves the worker a request.
+        // A budget that fails decides nothing here, but a claim that says it has room saves the
+        // worker a request.
         for need in self
             .all_needs(job)
             .filter(|_| !had_claim(job))
@@ -183,10 +188,12 @@ impl<'a> Admission<'a> {
                 ));
             }
         }
+
         for need in self.next_needs(job) {
             if is_for_running(&&need) && had_claim(job) {
                 self.wanted.claims.insert(job.id);
             }
+
             let wanted =
                 WantedAllowance::new(need.allowance, need.owner, Some(need.bound), purpose);
             match self.allowances.get_mut(&need.allowance) {
@@ -233,8 +240,8 @@ impl<'a> Admission<'a> {
             .all(|need| self.allowances.contains_key(&need.allowance))
     }
 
-    /// Takes an allowance that was read. Returns whether it holds jobs back. If so, it counts only under its lock, and is
-    /// otherwise wanted again.
+    /// Takes an allowance that was read. Returns whether it holds jobs back. If so, it counts only
+    /// under its lock, and is otherwise wanted again.
     pub fn add(&mut self, wanted: WantedAllowance, stored: StoredAllowance) -> bool {
         let StoredAllowance {
             is_locked,
@@ -246,6 +253,7 @@ impl<'a> Admission<'a> {
             .as_ref()
             .map(|row| row.state.clone())
             .unwrap_or_default();
+
         let earlier = self.allowances.remove(&wanted.id);
         state.bound = wanted
             .bound
@@ -255,6 +263,7 @@ impl<'a> Admission<'a> {
         if holds_jobs && !is_locked && wanted.bound.is_some_and(Bound::fails) {
             return false;
         }
+
         if holds_jobs && !is_locked {
             self.wanted.add(WantedAllowance {
                 needs_lock: true,
@@ -274,6 +283,7 @@ impl<'a> Admission<'a> {
             };
             self.allowances.insert(wanted.id, allowance);
         }
+
         holds_jobs
     }
 
@@ -283,7 +293,8 @@ impl<'a> Admission<'a> {
 
     // Claims
 
-    /// An allowance that was not read has no room, so that a mistake holds a task and exceeds no rule.
+    /// An allowance that was not read has no room, so that a mistake holds a task and exceeds no
+    /// rule.
     fn room(&self, id: AllowanceId) -> u32 {
         let room = |known: &Allowance| {
             known
@@ -308,7 +319,8 @@ impl<'a> Admission<'a> {
             .find(|need| self.room(need.allowance) == 0 && !self.has_yet_to_ask(job, need))
     }
 
-    /// Whether a job was chosen to ask for an allowance, and lost its node and its worker before it did.
+    /// Whether a job was chosen to ask for an allowance, and lost its node and its worker before it
+    /// did.
     fn has_yet_to_ask(&self, job: &Job, need: &Need<'_>) -> bool {
         let asked = self
             .allowances
@@ -363,6 +375,7 @@ impl<'a> Admission<'a> {
         else {
             return;
         };
+
         let had_started =
             matches!(&job.placement, Placement::Stored(entry) if entry.work.attempt > 0);
         let was_claimed = job
@@ -371,6 +384,7 @@ impl<'a> Admission<'a> {
             .any(|effect| matches!(effect, Effect::Claimed(_)));
         let is_start = was_claimed && !had_started && self.started.insert(job.id);
         let is_new_claim = job.work.held().is_some() && !self.has_claim(job);
+
         for need in needs.iter() {
             let Some(known) = self.allowances.get_mut(&need.allowance) else {
                 continue;
@@ -383,6 +397,7 @@ impl<'a> Admission<'a> {
                 _ => {}
             }
         }
+
         if is_new_claim {
             let counted = needs
                 .iter()
@@ -392,8 +407,8 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Whether a job has lost a claim that the store may count. A damaged job, which is cancelled, knows neither whether
-    /// it had one nor which rules it matched.
+    /// Whether a job has lost a claim that the store may count. A damaged job, which is cancelled,
+    /// knows neither whether it had one nor which rules it matched.
     pub fn has_lost_claim(&mut self, job: &Job) -> bool {
         let Some(needs) = self.all_needs(job).filter(|_| job.work.held().is_none()) else {
             return false;
@@ -402,7 +417,8 @@ impl<'a> Admission<'a> {
             || job.has_just_ended() && job.work.status() == TaskStatus::Cancelled
     }
 
-    /// Whether a job has just ended in a way that may have left one of its requests waiting in `acquire`.
+    /// Whether a job has just ended in a way that may have left one of its requests waiting in
+    /// `acquire`.
     pub fn may_leave_tickets(&mut self, job: &Job) -> bool {
         let was_stopped = job.has_just_ended()
             && job.work.status() != TaskStatus::Completed
@@ -434,6 +450,7 @@ impl<'a> Admission<'a> {
                 .filter(|id| self.stored_claims.contains(&(*id, job.id)))
                 .collect()
         });
+
         for id in counted {
             self.allowances
                 .entry(id)
@@ -460,6 +477,7 @@ impl<'a> Admission<'a> {
             served_at: self.now,
             admitted: None,
         };
+
         self.changes.filled_lanes.insert(lane, row);
         self.changes
             .served_lanes
@@ -492,7 +510,8 @@ impl<'a> Admission<'a> {
             .collect()
     }
 
-    /// Chooses among the first wait lanes of an allowance, and says how many jobs to read from each.
+    /// Chooses among the first wait lanes of an allowance, and says how many jobs to read from
+    /// each.
     pub fn choose(&mut self, id: AllowanceId, mut lanes: Vec<WaitLane>) -> Vec<(WaitLane, usize)> {
         self.busy_lanes
             .extend(lanes.iter().map(|row| (row.lane, id)));
@@ -515,13 +534,15 @@ impl<'a> Admission<'a> {
             .and_modify(|known| known.has_more = true);
     }
 
-    /// Decides about the first jobs of a wait lane, of which `limit` were asked for. Returns a signal for each that leaves.
+    /// Decides about the first jobs of a wait lane, of which `limit` were asked for. Returns a
+    /// signal for each that leaves.
     pub fn serve(&mut self, mut row: WaitLane, limit: usize, jobs: &[Job]) -> Vec<Signal> {
         let served = row.allowance;
         let mut signals = Vec::new();
         self.busy_lanes.remove(&row.lane);
         row.served_at = self.now;
         row.admitted = None;
+
         for job in jobs {
             let needs = self.next_needs(job);
             let signal = match self.full_for(job) {
@@ -542,9 +563,11 @@ impl<'a> Admission<'a> {
             };
             signals.push(signal);
         }
+
         if signals.len() < jobs.len() || jobs.len() == limit {
             self.wait_for(row);
         }
+
         self.allowances
             .entry(served)
             .and_modify(|known| known.has_more = true);
@@ -559,6 +582,7 @@ impl<'a> Admission<'a> {
             .as_ref()
             .and_then(|row| row.due_at)
             .filter(|kept| *kept > self.now);
+
         let room = self.room(id);
         let at = match known.state.bound {
             _ if !known.has_wait_lanes && known.claims > 0 => self.now.plus_ms(KEPT_IDLE_MS),
@@ -581,6 +605,7 @@ impl<'a> Admission<'a> {
                 asked: known.state.asked(self.now),
                 ..known.state.clone()
             };
+
             let row = AllowanceRow {
                 owner: known.owner,
                 state,
@@ -592,6 +617,7 @@ impl<'a> Admission<'a> {
                 rows.push((*id, row));
             }
         }
+
         let served: BTreeSet<Lane> = self.changes.served_lanes.keys().copied().collect();
         self.changes
             .filled_lanes

@@ -12,7 +12,8 @@ use crate::tasks::record::budget::Asked;
 
 pub type AllowanceId = [u8; 16];
 
-/// An allowance keeps its row for this long after it was created, and for as long again whenever it still has claims.
+/// An allowance keeps its row for this long after it was created, and for as long again whenever it
+/// still has claims.
 pub const KEPT_IDLE_MS: i64 = 3_600_000;
 
 /// How much of a meter a period may have, in millionths.
@@ -20,7 +21,8 @@ pub const KEPT_IDLE_MS: i64 = 3_600_000;
 pub struct Cap {
     pub max: i64,
     pub period: Period,
-    /// The total from which no step begins. For a rate it is above `max`, so that one which is only acquired stops none.
+    /// The total from which no step begins. For a rate it is above `max`, so that one which is only
+    /// acquired stops none.
     pub spent_at: i64,
     /// Whether a task fails instead of waiting.
     pub fails: bool,
@@ -49,8 +51,8 @@ impl Bound {
 /// The document of an allowance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllowanceState {
-    /// The limit when a job last met it. The allowance with its owner's id has none: it takes the owner's wait lanes when
-    /// a rule changes, so that batches look at each of them again.
+    /// The limit when a job last met it. The allowance with its owner's id has none: it takes the
+    /// owner's wait lanes when a rule changes, so that batches look at each of them again.
     pub bound: Option<Bound>,
     pub window: Window,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -64,7 +66,8 @@ pub struct AllowanceState {
     pub asked: Option<Asked>,
 }
 
-/// The row that an allowance has while it is in use, wait lanes name it, or its window keeps something.
+/// The row that an allowance has while it is in use, wait lanes name it, or its window keeps
+/// something.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowanceRow {
     pub owner: UserId,
@@ -173,6 +176,7 @@ impl AllowanceState {
         if amount == 0 {
             return self.opens_at(now);
         }
+
         let needed = self
             .line
             .ahead_of(&self.ticket_owners, ticket, now)

@@ -11,11 +11,13 @@ use crate::base::time::Timestamp;
 const TICKET_GRACE_MS: i64 = 10_000;
 const TICKETS_MAX: usize = 1_000;
 
-/// Requests in the order in which they are served: each one's ticket, its amount, and until when it keeps its place.
+/// Requests in the order in which they are served: each one's ticket, its amount, and until when it
+/// keeps its place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line(Vec<(u32, i64, i64)>);
 
-/// For each ticket, short hashes of its task and its party. It is stored apart from [`Line`], whose form older nodes read.
+/// For each ticket, short hashes of its task and its party. It is stored apart from [`Line`], whose
+/// form older nodes read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketOwners(Vec<(u32, u32, u32)>);
 
@@ -43,9 +45,11 @@ impl Line {
         {
             return place;
         }
+
         let Some(own) = ticket.party.as_ref().map(short) else {
             return line.len();
         };
+
         let party_by_ticket: HashMap<u32, u32> = owners
             .0
             .iter()
@@ -55,6 +59,7 @@ impl Line {
             line.iter()
                 .map(|(number, ..)| party_by_ticket.get(number).copied().unwrap_or(0))
         };
+
         // The party's nth request goes before the first request that is another party's (n + 1)th.
         let own_count = parties().filter(|party| *party == own).count();
         let mut counts: HashMap<u32, usize> = HashMap::new();
@@ -92,6 +97,7 @@ impl Line {
             *own = entry;
             return;
         }
+
         self.leave(owners, ticket, now);
         if amount > 0 {
             let place = self.place_of(owners, ticket);
@@ -110,7 +116,8 @@ impl Line {
         self.keep_tickets(owners, |number| number != ticket.number, now);
     }
 
-    /// Frees the places of a task that has ended, so that others need not wait for amounts that nobody will use.
+    /// Frees the places of a task that has ended, so that others need not wait for amounts that
+    /// nobody will use.
     pub fn release_tickets(&mut self, owners: &mut TicketOwners, task: TaskId, now: Timestamp) {
         let own = owners
             .0
@@ -151,7 +158,8 @@ mod tests {
         Timestamp::from_unix_ms(1_000)
     }
 
-    /// A line that these parties have joined in this order. Each request is for 1, and has a task of its own.
+    /// A line that these parties have joined in this order. Each request is for 1, and has a task
+    /// of its own.
     fn line_of(parties: &[Option<u8>]) -> (Line, TicketOwners) {
         let mut line = Line::default();
         let mut owners = TicketOwners::default();
@@ -163,6 +171,7 @@ mod tests {
             };
             line.join(&mut owners, ticket, 1, now(), now());
         }
+
         (line, owners)
     }
 

@@ -1,4 +1,5 @@
-//! Limits on open tasks. Unlike a rule's other limits, these reject a submission instead of holding it.
+//! Limits on open tasks. Unlike a rule's other limits, these reject a submission instead of holding
+//! it.
 
 use std::collections::HashMap;
 
@@ -18,7 +19,8 @@ pub const OPEN: &str = "\0open";
 pub struct OpenLimit<'a> {
     pub allowance: AllowanceId,
     pub owner: UserId,
-    /// A tag value without a limit is counted too, so that a limit which it gets later finds its tasks.
+    /// A tag value without a limit is counted too, so that a limit which it gets later finds its
+    /// tasks.
     pub max: Option<u32>,
     rule: &'a str,
 }
@@ -39,7 +41,8 @@ impl<'a> OpenLimit<'a> {
     }
 }
 
-/// The owner whose rules may count this task. Children and the tasks that the server creates are not submissions.
+/// The owner whose rules may count this task. Children and the tasks that the server creates are
+/// not submissions.
 #[must_use]
 pub fn counting_owner(task: &Task) -> Option<UserId> {
     task.client_owner
@@ -84,7 +87,8 @@ impl OpenCounts {
         }
     }
 
-    /// Counts the tasks that a batch's events have ended or created. Only the first call has an effect.
+    /// Counts the tasks that a batch's events have ended or created. Only the first call has an
+    /// effect.
     pub fn count_events<'j>(&mut self, rules: &Rulebook, jobs: impl Iterator<Item = &'j Job>) {
         if self.is_empty() || std::mem::replace(&mut self.has_counted_events, true) {
             return;
@@ -103,7 +107,8 @@ impl OpenCounts {
         self.change(rules, task, i64::from(!task.status.is_final()));
     }
 
-    /// Rejects a new task that exceeds a limit. It may take the places of the open tasks in `replaced`, which it cancels.
+    /// Rejects a new task that exceeds a limit. It may take the places of the open tasks in
+    /// `replaced`, which it cancels.
     pub fn check(&self, rules: &Rulebook, task: &Task, replaced: &[&Task]) -> Result<(), Refusal> {
         for OpenLimit {
             allowance,
@@ -115,6 +120,7 @@ impl OpenCounts {
             let Some(max) = max.filter(|_| !task.status.is_final()) else {
                 continue;
             };
+
             let stored = self.stored.get(&allowance).ok_or(ErrorCode::Internal)?;
             let freed = replaced.iter().flat_map(|old| limits_of(rules, old));
             let freed: i64 = freed.map(|old| i64::from(old.allowance == allowance)).sum();
@@ -132,6 +138,7 @@ impl OpenCounts {
                     .with("open", &max));
             }
         }
+
         Ok(())
     }
 }

@@ -145,12 +145,14 @@ impl Rule {
             }
             None => {}
         }
+
         self.check_use()?;
         if self.zone().is_none() {
             // The stored name must be one that every node can look up.
             let zone = time_zone::parse(self.time_zone.as_deref().unwrap_or_default())?;
             self.time_zone = zone.iana_name().map(str::to_owned);
         }
+
         let per = self.per.as_deref().unwrap_or_default();
         if let Some(exceptions) = &mut self.exceptions {
             exceptions
@@ -161,6 +163,7 @@ impl Rule {
                 .map(|(value, limits)| (tags::comparable(per, value).into(), limits.clone()));
             *exceptions = pairs.collect();
         }
+
         Ok(self)
     }
 
@@ -230,12 +233,14 @@ impl Rule {
                 "is allowed only when `every` is \"day\" or \"month\"",
             ));
         }
+
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
             return Err(invalid(
                 "then",
                 "a rule that limits the task count supports only the value \"wait\"",
             ));
         }
+
         if self.then == Some(Then::Ask) && self.every_ms.is_some() {
             return Err(invalid(
                 "then",
@@ -243,6 +248,7 @@ impl Rule {
                  \"day\"` or `every: \"month\"`",
             ));
         }
+
         match (meters.len(), self.every_ms, self.every) {
             (0, None, None)
                 if self.then.is_none()
@@ -294,12 +300,14 @@ impl Rule {
         let Some(every) = self.every else {
             return self.every_ms.map(Period::Sliding);
         };
+
         // A name may vanish from a later list of zones.
         let zone = self.zone().unwrap_or(TimeZone::UTC);
         let today = jiff::Timestamp::from_millisecond(now.unix_ms())
             .ok()?
             .to_zoned(zone.clone())
             .date();
+
         let (first, last) = if every == Every::Day {
             (today, today)
         } else {
@@ -313,6 +321,7 @@ impl Rule {
                     .as_millisecond(),
             )
         };
+
         Some(Period::Calendar(
             begin_ms(first)?,
             begin_ms(last.tomorrow().ok()?)?,

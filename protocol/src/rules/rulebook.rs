@@ -26,7 +26,8 @@ pub const FIRST_WAIT_LANE: Lane = [
 /// Stands for claims among the names of a rule's meters.
 pub const RUNNING: &str = "";
 
-/// The ids of the allowances of one rule and meter. They begin alike, so that the store finds them as a range.
+/// The ids of the allowances of one rule and meter. They begin alike, so that the store finds them
+/// as a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct AllowanceIds(AllowanceId);
 
@@ -72,7 +73,8 @@ pub struct Need<'a> {
     rule: &'a Rule,
 }
 
-/// No rule applies to a cleanup, because holding or failing it would keep a resource from being released.
+/// No rule applies to a cleanup, because holding or failing it would keep a resource from being
+/// released.
 pub(super) fn matches(rule: &Rule, task: &Task) -> bool {
     task.cleanup().is_none()
         && rule
@@ -90,7 +92,8 @@ fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
         .find(|per| task.tag(per).is_some())
 }
 
-/// The party of the wait lane for these needs. Without a rule that has `per`, all parties share that lane and take turns in it.
+/// The party of the wait lane for these needs. Without a rule that has `per`, all parties share
+/// that lane and take turns in it.
 #[must_use]
 pub fn party_of_wait_lane(needs: &[Need<'_>]) -> Option<[u8; 16]> {
     needs.iter().find(|need| need.rule.per.is_some())?.party
@@ -102,8 +105,10 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
     let Some(owner) = task.client_owner.filter(|_| matches(rule, task)) else {
         return Vec::new();
     };
+
     let value = rule.per.as_ref().and_then(|per| task.tag(per));
     let value = value.as_deref();
+
     // A value without a limit is counted too, so that a limit which it gets later finds its claims.
     let running = rule
         .limits_running()
@@ -122,6 +127,7 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
                 // A yes would add nothing to a limit of 0.
                 asks: rule.then == Some(Then::Ask) && max > 0,
             };
+
             Some((
                 meter,
                 if meter == TASKS {
@@ -131,6 +137,7 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
                 },
             ))
         });
+
     let need = |(meter, bound)| {
         let allowance = AllowanceIds::of(owner, name, rule, meter).for_value(value);
         Need {
@@ -143,6 +150,7 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
             rule,
         }
     };
+
     running
         .map(|bound| (RUNNING, bound))
         .into_iter()
@@ -151,8 +159,8 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
         .collect()
 }
 
-/// The wait lane for the jobs of a lane that have these needs. It depends on what the rules match, so a job in a wait
-/// lane from before a change shows that the others there may differ from it.
+/// The wait lane for the jobs of a lane that have these needs. It depends on what the rules match,
+/// so a job in a wait lane from before a change shows that the others there may differ from it.
 #[must_use]
 pub fn wait_lane<'a>(lane: Lane, needs: impl Iterator<Item = &'a Need<'a>>) -> Lane {
     let mut described = Vec::from(lane);
@@ -186,8 +194,9 @@ impl Rulebook {
         Some(needs.map(|need| Need { party, ..need }).collect())
     }
 
-    /// The rate rules of a user whose agent works on another owner's task. They see only the task's capability, because its
-    /// client could use other tags to avoid a rule, or to use up the allowance of one of that user's customers.
+    /// The rate rules of a user whose agent works on another owner's task. They see only the task's
+    /// capability, because its client could use other tags to avoid a rule, or to use up the
+    /// allowance of one of that user's customers.
     #[must_use]
     pub fn needs_of_seller(
         &self,
@@ -201,6 +210,7 @@ impl Rulebook {
             queue: None,
             ..task.clone()
         };
+
         let mut needs = self.needs(
             &Task {
                 client_owner: Some(seller),

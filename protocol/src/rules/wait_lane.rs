@@ -1,7 +1,7 @@
 //! The order in which the wait lanes of one allowance are served.
 //!
-//! Under a `fair` rule the lanes of one *party* share their turns. Otherwise an organisation would get a turn for each of its
-//! users as soon as another rule gives every user a wait lane.
+//! Under a `fair` rule the lanes of one *party* share their turns. Otherwise an organisation would
+//! get a turn for each of its users as soon as another rule gives every user a wait lane.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,8 @@ pub struct WaitLane {
     /// The allowance that it waits for.
     pub allowance: AllowanceId,
     pub party: Option<[u8; 16]>,
-    /// The lanes of one allowance are served in this order, and then by `served_at`. It is 0 until the lane has a place.
+    /// The lanes of one allowance are served in this order, and then by `served_at`. It is 0 until
+    /// the lane has a place.
     pub position: i64,
     /// When it was added, or has last admitted a job.
     pub served_at: Timestamp,
@@ -54,7 +55,8 @@ pub fn move_back<'a>(lanes: impl Iterator<Item = &'a mut WaitLane>, mut fronts: 
     }
 }
 
-/// Divides the room for `jobs` evenly among the parties of these lanes, and then among each party's lanes.
+/// Divides the room for `jobs` evenly among the parties of these lanes, and then among each party's
+/// lanes.
 #[must_use]
 pub fn share_out(lanes: &[WaitLane], jobs: usize) -> Vec<(WaitLane, usize)> {
     let mut groups: Vec<Vec<usize>> = Vec::new();
@@ -67,10 +69,12 @@ pub fn share_out(lanes: &[WaitLane], jobs: usize) -> Vec<(WaitLane, usize)> {
             None => groups.push(vec![place]),
         }
     }
+
     let mut shares = vec![0; lanes.len()];
     for (nth, group) in groups.iter().cycle().take(jobs).enumerate() {
         shares[group[nth / groups.len() % group.len()]] += 1;
     }
+
     lanes
         .iter()
         .copied()

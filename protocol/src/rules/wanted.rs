@@ -8,7 +8,8 @@ use crate::base::ids::{TaskId, UserId};
 /// Why a batch wants an allowance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To choose among queued jobs. If another transaction has the allowance, those jobs stay in their lane.
+    /// To choose among queued jobs. If another transaction has the allowance, those jobs stay in
+    /// their lane.
     Choose,
     /// To decide about a job that the batch names.
     Decide,
@@ -22,8 +23,8 @@ pub struct WantedAllowance {
     pub owner: UserId,
     /// `None` if the allowance is only due.
     pub bound: Option<Bound>,
-    /// A claim changes nothing in an allowance for a meter. So one that has room is read without a lock, and claims do not
-    /// wait for reports of usage.
+    /// A claim changes nothing in an allowance for a meter. So one that has room is read without a
+    /// lock, and claims do not wait for reports of usage.
     pub needs_lock: bool,
     pub is_optional: bool,
 }

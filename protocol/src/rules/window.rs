@@ -1,7 +1,7 @@
 //! Amounts that count for a time.
 //!
-//! A window also keeps the amounts of the last month that no longer count, with less precision the older they are. A rule
-//! whose period is changed then finds what was used in its new period.
+//! A window also keeps the amounts of the last month that no longer count, with less precision the
+//! older they are. A rule whose period is changed then finds what was used in its new period.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +40,7 @@ impl Period {
             age_ms if age_ms < DAY_MS + 2 * HOUR_MS => HOUR_MS,
             _ => DAY_MS,
         };
+
         let (origin_ms, width_ms) = match self {
             Self::Sliding(ms) if counts => (0, (ms / ENTRIES).clamp(1, by_age)),
             Self::Sliding(_) => (0, by_age),
@@ -56,7 +57,8 @@ impl Period {
         }
     }
 
-    /// How much longer an acquired amount counts, since its provider sees the request a little later.
+    /// How much longer an acquired amount counts, since its provider sees the request a little
+    /// later.
     #[must_use]
     pub fn margin_ms(self) -> i64 {
         if let Self::Sliding(ms) = self {
@@ -67,7 +69,8 @@ impl Period {
     }
 }
 
-/// Times with amounts, oldest first. Close ones share the time of the latest, so none leaves too early.
+/// Times with amounts, oldest first. Close ones share the time of the latest, so none leaves too
+/// early.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window(Vec<(i64, i64)>);
 
@@ -139,6 +142,7 @@ mod tests {
         let today = |ms: i64| Period::Calendar(ms / DAY_MS * DAY_MS, (ms / DAY_MS + 1) * DAY_MS);
         let periods: [&dyn Fn(i64) -> Period; 3] =
             [&|_| MONTH, &today, &|_| Period::Sliding(60_000)];
+
         for period in periods {
             let mut window = Window::default();
             for ms in minutes.clone() {
@@ -149,6 +153,7 @@ mod tests {
                     Timestamp::from_unix_ms(ms),
                 );
             }
+
             let totals = [MONTH, LAST_DAY, Period::Sliding(HOUR_MS / 2)]
                 .map(|period| window.total(period, now));
             assert_eq!(totals, [31 * 144, 144, 3]);

@@ -1,7 +1,9 @@
-//! Ordinary cron in a time zone. `croner` finds the next time on a wall clock, and this file places it in the zone.
+//! Ordinary cron in a time zone. `croner` finds the next time on a wall clock, and this file places
+//! it in the zone.
 //!
-//! A time that summer time removes runs when the gap ends, and a time that it repeats runs once. An expression with
-//! every hour means elapsed time instead, so it neither gains a run nor pauses for an hour.
+//! A time that summer time removes runs when the gap ends, and a time that it repeats runs once. An
+//! expression with every hour means elapsed time instead, so it neither gains a run nor pauses for
+//! an hour.
 
 use croner::parser::CronParser;
 use jiff::tz::{Offset, TimeZone};
@@ -80,6 +82,7 @@ impl Cron {
         if expression.len() > CHARS_MAX {
             return Err(invalid(format!("must have at most {CHARS_MAX} characters")));
         }
+
         let typed = expression
             .trim()
             .to_lowercase()
@@ -90,6 +93,7 @@ impl Cron {
                 "must not include a time zone. Set `time_zone` instead",
             ));
         }
+
         let nickname = NICKNAMES.iter().find(|(name, _)| *name == typed);
         if nickname.is_none() && typed.starts_with('@') {
             return Err(invalid(
@@ -97,6 +101,7 @@ impl Cron {
                  interval, use `every_ms`",
             ));
         }
+
         let typed = nickname.map_or(typed.as_str(), |(_, fields)| fields);
         let mut fields: Vec<String> = typed.split_whitespace().map(with_short_names).collect();
         let note = match fields.len() {
@@ -110,6 +115,7 @@ impl Cron {
                 return Err(invalid(message));
             }
         };
+
         for (place, rule) in FIELD_RULES.iter().enumerate() {
             let mut alone = ["*"; 6];
             alone[place] = &fields[place];
@@ -119,10 +125,12 @@ impl Cron {
                 )));
             }
         }
+
         Ok(Self { fields, zone })
     }
 
-    /// Rejects a step such as `*/90`, which starts over with each hour and so does not mean every 90 minutes.
+    /// Rejects a step such as `*/90`, which starts over with each hour and so does not mean every
+    /// 90 minutes.
     pub(super) fn check_steps(&self) -> Result<(), Refusal> {
         for (field, size) in self.fields.iter().zip(FIELD_SIZES) {
             let mut steps = field
@@ -135,11 +143,13 @@ impl Cron {
                 )));
             }
         }
+
         Ok(())
     }
 
-    /// In crontab, a day must match both day fields if one of them begins with `*`. `croner` needs a `+` before the days
-    /// of the week for that. Returns the expression in that form, which older nodes read too, if it needs the `+`.
+    /// In crontab, a day must match both day fields if one of them begins with `*`. `croner` needs
+    /// a `+` before the days of the week for that. Returns the expression in that form, which older
+    /// nodes read too, if it needs the `+`.
     pub(super) fn with_both_day_fields(&self) -> Option<String> {
         let days = [self.fields[DAYS].as_str(), self.fields[WEEKDAYS].as_str()];
         let is_settled = days
@@ -148,6 +158,7 @@ impl Cron {
         if is_settled || !days.iter().any(|field| field.starts_with('*')) {
             return None;
         }
+
         let first = usize::from(self.fields[0] == "0");
         Some(format!(
             "{} +{}",
@@ -167,6 +178,7 @@ impl Cron {
             (year - 1).max(1970),
             year + YEARS_SEARCHED
         ))?;
+
         let has_every_hour = matches!(self.fields[HOURS].as_str(), "*" | "*/1" | "0/1" | "0-23");
         let mut offset = self.zone.to_offset(instant(from)?);
         let mut changes = self.zone.following(instant(from)?).peekable();

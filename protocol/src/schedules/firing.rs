@@ -1,5 +1,5 @@
-//! A schedule's change together with the task that it starts. A batch stores both, or neither if the schedule's
-//! version is no longer the one that was read, so any node may fire any schedule.
+//! A schedule's change together with the task that it starts. A batch stores both, or neither if
+//! the schedule's version is no longer the one that was read, so any node may fire any schedule.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ pub struct Start {
 }
 
 impl Start {
-    /// `task` is what the schedule's request builds. In a conversation its input becomes the instruction.
-    /// `open_task` is the last run's task, if that has not ended.
+    /// `task` is what the schedule's request builds. In a conversation its input becomes the
+    /// instruction. `open_task` is the last run's task, if that has not ended.
     #[must_use]
     pub fn new(
         schedule: &Schedule,
@@ -51,6 +51,7 @@ impl Start {
             }));
             record.is_instruction = conversation.is_some();
         }
+
         let Some((id, name)) = conversation else {
             return Self {
                 due_at,
@@ -58,9 +59,11 @@ impl Start {
                 interrupted,
             };
         };
+
         task.input = Json::of(&TurnInput::of_task(&task));
         let conversation = Conversation::new(id, name, &task, "");
         let mut turn = NewTurn::new(Job::new_task(Arc::new(task)), conversation, IfBusy::Wait);
+
         // A repeating schedule whose last run still waits must not fill the conversation.
         turn.cannot_be_resent =
             open_task.is_none() || interrupted.is_some() || !schedule.definition.timing.repeats();

@@ -114,6 +114,7 @@ impl ScheduleRequest {
             )
         })?;
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
+
         let definition = Definition {
             if_busy: self.if_busy.unwrap_or(if timing.repeats() {
                 IfBusy::Skip
@@ -128,6 +129,7 @@ impl ScheduleRequest {
             task,
             inherited_tags,
         };
+
         let task = definition
             .task()
             .and_then(|task| task.check(limits).map(|()| task));
@@ -167,6 +169,7 @@ impl ScheduleRequest {
                     .to_owned(),
             );
         }
+
         match problem {
             Some(problem) if is_stored => warnings.push(format!(
                 "The existing schedule still runs as before. However, it uses a setting that is not allowed \
@@ -176,6 +179,7 @@ impl ScheduleRequest {
             Some(problem) => return Err(problem),
             None => {}
         }
+
         Ok(warnings)
     }
 
@@ -187,12 +191,14 @@ impl ScheduleRequest {
         let Some(ms) = self.latest_ms else {
             return Ok(None);
         };
+
         if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
             return Err(invalid(
                 "latest_ms",
                 "must be used together with `after_ms`, and must not be less than `after_ms`",
             ));
         }
+
         Ok(Some(now.plus_ms(within(
             "latest_ms",
             ms,
@@ -223,6 +229,7 @@ impl ScheduleRequest {
                         zone.to_timestamp(time).ok()?.as_millisecond(),
                     ))
                 };
+
                 let message = "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 if you also set \
                      `time_zone`";
                 let time = Timestamp::parse(time.trim()).ok().or_else(on_clock);
@@ -263,6 +270,7 @@ impl Definition {
                 "the stored schedule is damaged. Create the schedule again with the same name",
             ));
         }
+
         let task: TaskRequest = unknown_fields::read(self.task.as_str())?;
         if task.key.is_some() || task.parent_task_id.is_some() {
             let field = if task.key.is_some() {
@@ -275,12 +283,14 @@ impl Definition {
                 "cannot be used in a schedule, because each run creates an independent task",
             ));
         }
+
         if task.agreement_id.is_some() {
             return Err(invalid(
                 "agreement_id",
                 "cannot be used in a schedule, because an agreement pays for only one task",
             ));
         }
+
         if task.up_to.is_some() {
             return Err(invalid(
                 "up_to",
@@ -288,6 +298,7 @@ impl Definition {
                  submit the paid task with `up_to`",
             ));
         }
+
         if task.external_client.is_some() {
             return Err(invalid(
                 "external_client",
@@ -295,6 +306,7 @@ impl Definition {
                  string of the request's URL",
             ));
         }
+
         let is_empty = task
             .input
             .as_ref()
@@ -306,6 +318,7 @@ impl Definition {
                  to the instruction that the agent should follow",
             ));
         }
+
         let tags = task
             .tags
             .unwrap_or_default()

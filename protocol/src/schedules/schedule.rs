@@ -52,7 +52,8 @@ impl Run {
 
     #[must_use]
     pub fn refused(due_at: Timestamp, refusal: &Refusal) -> Self {
-        // A run has no `field`, so its reason must name the field. Most messages already start with that name.
+        // A run has no `field`, so its reason must name the field. Most messages already start with
+        // that name.
         let refusal = match refusal.field.clone() {
             Some(field) => refusal.clone().named(field),
             None => refusal.clone(),
@@ -102,6 +103,7 @@ impl Schedule {
                 .conversation(conversation)
                 .map_err(|refusal| refusal.named("conversation"))?;
         }
+
         let mut schedule = Self {
             id: schedule_id(&owner, &name)?,
             next: definition.timing.first(now),
@@ -114,6 +116,7 @@ impl Schedule {
             name,
             definition,
         };
+
         // The answer to the request shows that a time is long past.
         if schedule
             .next_due_at()
@@ -121,6 +124,7 @@ impl Schedule {
         {
             schedule.advance(now);
         }
+
         Ok(schedule)
     }
 
@@ -193,6 +197,7 @@ impl Schedule {
         if self.definition == declared.definition {
             return false;
         }
+
         let latest_at = self
             .latest_at()
             .zip(declared.latest_at())
@@ -204,6 +209,7 @@ impl Schedule {
                 .iter()
                 .for_each(|missed| self.note(missed.clone(), declared.updated_at));
         }
+
         self.definition = declared.definition.clone();
         if let Some((latest_at, wanted)) = latest_at.zip(declared.next) {
             let time = wanted.min(latest_at);
@@ -211,6 +217,7 @@ impl Schedule {
             self.definition.timing = Timing::At(time);
             self.definition.latest_at = Some(latest_at);
         }
+
         self.updated_at = declared.updated_at;
         true
     }
@@ -228,6 +235,7 @@ impl Schedule {
                 }
             });
         }
+
         self.is_paused = is_paused;
         self.updated_at = now;
     }
@@ -247,6 +255,7 @@ impl Schedule {
                 now,
             );
         }
+
         let due_at = newest.plus_ms(delay_ms);
         if self.is_too_late(due_at, now) {
             self.note(
@@ -259,6 +268,7 @@ impl Schedule {
             );
             return None;
         }
+
         Some(due_at)
     }
 

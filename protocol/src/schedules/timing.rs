@@ -32,7 +32,8 @@ impl Timing {
         }
     }
 
-    /// The first time after `after`. `known` is any one of the times, from which an interval counts.
+    /// The first time after `after`. `known` is any one of the times, from which an interval
+    /// counts.
     pub(super) fn next_after(&self, after: Timestamp, known: Timestamp) -> Option<Timestamp> {
         match self {
             Self::Cron {
@@ -60,6 +61,7 @@ impl Timing {
                 later
             });
         }
+
         newest
     }
 }

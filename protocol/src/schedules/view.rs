@@ -67,6 +67,7 @@ impl Schedule {
             runs: self.runs.clone(),
             warnings: Vec::new(),
         };
+
         match definition.timing {
             Timing::Cron {
                 expression,
@@ -75,6 +76,7 @@ impl Schedule {
             Timing::EveryMs(ms) => view.every_ms = Some(ms),
             Timing::At(time) => view.at = Some(time),
         }
+
         view
     }
 }

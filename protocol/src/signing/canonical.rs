@@ -1,7 +1,8 @@
 //! The canonical form of a document (RFC 8785), of which hashes are taken.
 //!
-//! Ambiguous documents are rejected: those with a duplicate key, or with a number that loses precision as a double
-//! (IEEE 754 binary64, the form's only number type). Otherwise two documents could share a hash.
+//! Ambiguous documents are rejected: those with a duplicate key, or with a number that loses
+//! precision as a double (IEEE 754 binary64, the form's only number type). Otherwise two documents
+//! could share a hash.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -33,7 +34,8 @@ pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
     serde_json_canonicalizer::to_vec(&value).map_err(unreadable)
 }
 
-/// Rejects values without a canonical form. `place` is the value's path, and is restored on success.
+/// Rejects values without a canonical form. `place` is the value's path, and is restored on
+/// success.
 fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal> {
     let text = value.get();
     let length = place.len();
@@ -67,6 +69,7 @@ fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal
         }
         _ => {}
     }
+
     Ok(())
 }
 
@@ -76,10 +79,12 @@ fn refuse(place: &str, what: &str) -> Refusal {
     if place.is_empty() {
         return Refusal::invalid(message);
     }
+
     let mut told: String = place.chars().take(PLACE_CHARS_MAX).collect();
     if told.len() < place.len() {
         told.push('…');
     }
+
     let message = with_field_name(&told, &message);
     Refusal {
         field: Some(told.into()),
@@ -121,13 +126,14 @@ impl Decimal {
 
 /// Whether a number converts to a double without loss.
 ///
-/// A number does if it is a usual rendering of that double: the shortest form, or the exact value to any number of
-/// digits. The last digit of a full-precision fraction may differ, since it comes from a calculation. In an integer
-/// every digit counts, because it may be an id.
+/// A number does if it is a usual rendering of that double: the shortest form, or the exact value
+/// to any number of digits. The last digit of a full-precision fraction may differ, since it comes
+/// from a calculation. In an integer every digit counts, because it may be an id.
 fn is_kept(number: &str) -> bool {
     let Ok(double) = number.parse::<f64>() else {
         return false;
     };
+
     let said = Decimal::of(number);
     let count = said.digits.len();
     if count == 0 {
@@ -136,6 +142,7 @@ fn is_kept(number: &str) -> bool {
     if double == 0.0 || !double.is_finite() {
         return false;
     }
+
     let digits_max = if said.is_whole() {
         KEPT_DIGITS
     } else {
@@ -165,6 +172,7 @@ mod tests {
         }"#;
         let form = r#"{"literals":[null,true,false],"numbers":[333333333.3333333,1e+30,4.5,0.002,1e-27],"string":"€$\u000f\nA'B\"\\\\\"/"}"#;
         assert_eq!(of(example).unwrap(), form);
+
         for (bits, form) in [
             (0x0000_0000_0000_0000, "0"),
             (0x8000_0000_0000_0000, "0"),
@@ -182,6 +190,7 @@ mod tests {
         ] {
             let double = f64::from_bits(bits);
             assert_eq!(of(form).unwrap(), form);
+
             // The double as Rust, C and Python write it, and its exact value.
             let exact = format!("{double:.1080}");
             let exact = exact.trim_end_matches('0').trim_end_matches('.').to_owned();
@@ -224,6 +233,7 @@ mod tests {
                 "{message}"
             );
         }
+
         let long = format!(r#"{{"{}":1e400}}"#, "ü".repeat(1_000));
         assert!(of(&long).unwrap_err().message.unwrap().len() < 400);
     }

@@ -28,7 +28,8 @@ impl PublicKey {
     /// Reads base64, base64url or hex.
     ///
     /// # Errors
-    /// Not 32 bytes, not a point of the curve, or of small order, which would verify almost anything.
+    /// Not 32 bytes, not a point of the curve, or of small order, which would verify almost
+    /// anything.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let refuse =
             |message: &str| Refusal::field(ErrorCode::InvalidPayload, "public_key", message);
@@ -60,10 +61,12 @@ impl PublicKey {
         BASE64.encode(self.as_bytes())
     }
 
-    /// Checks a signature (64 bytes as base64, base64url or hex) over a statement, strictly: canonical encodings only.
+    /// Checks a signature (64 bytes as base64, base64url or hex) over a statement, strictly:
+    /// canonical encodings only.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidSignature`] with the statement, which the signer compares with what it has signed.
+    /// [`ErrorCode::InvalidSignature`] with the statement, which the signer compares with what it
+    /// has signed.
     pub fn verify(&self, statement: &str, signature: &str) -> Result<(), Refusal> {
         let invalid =
             || Refusal::new(ErrorCode::InvalidSignature).with("expected_statement", statement);
@@ -74,7 +77,8 @@ impl PublicKey {
     }
 }
 
-/// The key with which the server itself signs what it attests: one for all nodes that share a store.
+/// The key with which the server itself signs what it attests: one for all nodes that share a
+/// store.
 #[derive(Clone)]
 pub struct ServerKey(SigningKey);
 
@@ -120,7 +124,8 @@ pub fn signature_bytes(signature: &str) -> Option<[u8; 64]> {
     decode(signature)
 }
 
-/// Whether the y coordinate is below the field's prime, 2^255 - 19: a point must have one spelling only.
+/// Whether the y coordinate is below the field's prime, 2^255 - 19: a point must have one spelling
+/// only.
 fn is_canonical(bytes: &[u8; 32]) -> bool {
     let all_ones_above = bytes[1..31].iter().all(|byte| *byte == 0xFF) && bytes[31] & 0x7F == 0x7F;
     !(all_ones_above && bytes[0] >= 0xED)
@@ -136,7 +141,9 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
             .map(|at| u8::from_str_radix(&text[at * 2..at * 2 + 2], 16).ok())
             .collect::<Option<Vec<u8>>>()
     };
-    // A hex text of these lengths decodes as base64 too, but to another length, so the order does not matter.
+
+    // A hex text of these lengths decodes as base64 too, but to another length, so the order does
+    // not matter.
     [
         from_hex(),
         BASE64.decode(text).ok(),
@@ -147,7 +154,8 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     .find_map(|bytes| bytes.try_into().ok())
 }
 
-/// What the old key signs when an agent's key changes: the agent and the new key, in lower-case hex.
+/// What the old key signs when an agent's key changes: the agent and the new key, in lower-case
+/// hex.
 #[must_use]
 pub fn public_key_statement(agent: AgentId, new_key: &PublicKey) -> String {
     format!(
@@ -177,6 +185,7 @@ mod tests {
                 "{text}"
             );
         }
+
         // The same key with a sign in the place of a zero.
         let signed = hex.replacen("09", "+9", 1);
         assert_ne!(signed, hex);
@@ -206,6 +215,7 @@ mod tests {
                 .sign(public_key_statement(agent, &new).as_bytes())
                 .to_bytes(),
         );
+
         assert_eq!(
             old.verify(&public_key_statement(agent, &new), &signature),
             Ok(())
@@ -214,6 +224,7 @@ mod tests {
             old.verify(&public_key_statement(other, &new), &signature)
                 .is_err()
         );
+
         assert!(
             old.verify(&public_key_statement(agent, &old), &signature)
                 .is_err()
@@ -222,6 +233,7 @@ mod tests {
             new.verify(&public_key_statement(agent, &new), &signature)
                 .is_err()
         );
+
         assert!(
             old.verify(&public_key_statement(agent, &new), "AAAA")
                 .is_err()

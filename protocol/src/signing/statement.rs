@@ -1,8 +1,10 @@
-//! The texts that agents sign: a line naming the purpose, then fixed fields, one per line. Free-form JSON enters only
-//! as the SHA-256 of its RFC 8785 form, so a statement is built without a JSON library.
+//! The texts that agents sign: a line naming the purpose, then fixed fields, one per line.
+//! Free-form JSON enters only as the SHA-256 of its RFC 8785 form, so a statement is built without
+//! a JSON library.
 //!
-//! A message's statement covers its `dedup_key` and not the request's idempotency header, because the recipient sees
-//! only the former. A signature is verified even under a protocol version that requires none.
+//! A message's statement covers its `dedup_key` and not the request's idempotency header, because
+//! the recipient sees only the former. A signature is verified even under a protocol version that
+//! requires none.
 
 use std::fmt::{self, Display, Write};
 
@@ -48,6 +50,7 @@ impl Digest {
         {
             return None;
         }
+
         let mut bytes = [0; 32];
         for (at, byte) in bytes.iter_mut().enumerate() {
             *byte = u8::from_str_radix(&hex[at * 2..at * 2 + 2], 16).ok()?;
@@ -93,7 +96,8 @@ fn lines(purpose: &str, fields: &[&dyn Display]) -> String {
     text
 }
 
-/// What the author of an offer signs. `own_offer_no` counts that agent's offers in this session, from 1.
+/// What the author of an offer signs. `own_offer_no` counts that agent's offers in this session,
+/// from 1.
 #[must_use]
 pub fn offer(
     session: &dyn Display,
@@ -118,7 +122,8 @@ fn or_absent<T: Display>(field: Option<&T>) -> &dyn Display {
     }
 }
 
-/// What the accepter signs: the amount and the two offers it averages, or the single offer if the accepter made none.
+/// What the accepter signs: the amount and the two offers it averages, or the single offer if the
+/// accepter made none.
 #[must_use]
 pub fn accept(
     session: &dyn Display,
@@ -138,8 +143,8 @@ pub fn accept(
     )
 }
 
-/// What the server attests of an agreement: everything in it that its parties have not signed themselves, and that
-/// their three signatures belong to it.
+/// What the server attests of an agreement: everything in it that its parties have not signed
+/// themselves, and that their three signatures belong to it.
 #[derive(Clone, Copy)]
 pub struct Attested<'a> {
     pub agreement: &'a dyn Display,
@@ -153,7 +158,8 @@ pub struct Attested<'a> {
     pub base_price: Amount,
     pub amount: Amount,
     pub terms: Digest,
-    /// Hashes of the 64-byte signatures on the client's and the provider's offers; `None` for a side without an offer.
+    /// Hashes of the 64-byte signatures on the client's and the provider's offers; `None` for a
+    /// side without an offer.
     pub offers: [Option<Digest>; 2],
     /// Hash of the acceptance's signature.
     pub accept: Digest,
@@ -270,8 +276,8 @@ impl Message<'_> {
     /// What the sender signs.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidPayload`] if a field contains a control character such as a line break, or the key is "-".
-    /// Either would make the statement ambiguous.
+    /// [`ErrorCode::InvalidPayload`] if a field contains a control character such as a line break,
+    /// or the key is "-". Either would make the statement ambiguous.
     pub fn statement(&self) -> Result<String, Refusal> {
         for (field, text) in [
             ("type", self.kind),
@@ -285,6 +291,7 @@ impl Message<'_> {
                 ));
             }
         }
+
         if self.dedup_key == Some(ABSENT) {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -292,6 +299,7 @@ impl Message<'_> {
                 "cannot be \"-\", which is a reserved value. Choose another key",
             ));
         }
+
         let key = self.dedup_key.unwrap_or(ABSENT);
         Ok(lines(
             "message",

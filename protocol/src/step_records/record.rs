@@ -155,6 +155,7 @@ impl StepRecord {
             .into_iter()
             .flatten()
             .map(|document| document.as_bytes().len());
+
         let texts = [&self.digest, &self.question]
             .into_iter()
             .flatten()

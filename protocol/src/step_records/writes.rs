@@ -43,6 +43,7 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
         )
         .at(&limit));
     }
+
     let limit = limit!(limits, step_result_bytes_max);
     if let Some(bytes) = record.result.as_ref().map(|result| result.as_bytes().len())
         && bytes > limit.value
@@ -50,12 +51,14 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
         let what = format!("has a result that is too large, with {bytes} bytes of JSON");
         return Err(refused(ErrorCode::InvalidPayload, &what).at(&limit));
     }
+
     if record.parent.is_some_and(|parent| parent >= record.number) {
         return Err(refused(
             ErrorCode::InvalidPayload,
             "a step record's `number` must be greater than the number of its parent record (`parent`)",
         ));
     }
+
     record.error = record
         .error
         .take()
@@ -78,12 +81,14 @@ impl StepWrites {
             .records
             .iter_mut()
             .try_for_each(|record| check(record, limits))?;
+
         writes.logs.drain(
             ..writes
                 .logs
                 .len()
                 .saturating_sub(limits.log_lines_per_task_max),
         );
+
         for line in &mut writes.logs {
             shorten(&mut line.level, LEVEL_CHARS_MAX);
             shorten(&mut line.message, MESSAGE_CHARS_MAX);
@@ -91,6 +96,7 @@ impl StepWrites {
                 .iter_mut()
                 .for_each(|name| shorten(name, NAME_CHARS_MAX));
         }
+
         Ok(Some(writes).filter(|writes| !is_default(writes)))
     }
 
@@ -159,6 +165,7 @@ mod tests {
             })
             .contains("steps_per_task_max")
         );
+
         let large = StepRecord {
             result: Some(Json::of("large")),
             ..first.clone()
@@ -201,6 +208,7 @@ mod tests {
             }
             .left_behind()
         };
+
         assert_eq!(said(0), None);
         assert_eq!(
             said(7).unwrap(),

@@ -82,6 +82,7 @@ impl NewCheckpoint {
         if sent.as_bytes().len() > limit.value {
             return Err(limit.passed_by(ErrorCode::InvalidPayload, "checkpoint", "bytes of JSON"));
         }
+
         let numbered = sent
             .parse::<Self>()
             .ok()
@@ -237,6 +238,7 @@ impl Header {
             rest = after;
             take_number(&mut rest, KEEP_SEQ).unwrap_or(0)
         });
+
         let kind = rest
             .strip_prefix(PART.as_bytes())
             .and_then(PartKind::of_encoded);
@@ -359,20 +361,24 @@ impl Chunk {
                 .and_then(|typed| PartKind::of_encoded(typed.part.as_bytes()))
                 .unwrap_or(PartKind::Text),
         };
+
         let mut out = Vec::with_capacity(new.output_bytes() + new.metadata.as_bytes().len() + 120);
         let half = half.filter(|_| header.restart.is_none());
+
         // Other parts pass the half of a character on to the next text.
         let (content, half) = if header.kind == PartKind::Text {
             new.content.behind(half)
         } else {
             (String::new(), half)
         };
+
         header.write(&mut out);
         if let Some(typed) = &new.part {
             out.extend_from_slice(PART.as_bytes());
             out.extend_from_slice(typed.part.as_bytes());
             out.push(b',');
         }
+
         out.extend_from_slice(b"\"seq\":");
         out.extend_from_slice(itoa::Buffer::new().format(seq).as_bytes());
         out.extend_from_slice(b",\"content\":");
@@ -388,6 +394,7 @@ impl Chunk {
             out.extend_from_slice(half.digits().as_bytes());
             out.push(b'"');
         }
+
         out.push(b'}');
         Self {
             seq,

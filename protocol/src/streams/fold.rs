@@ -71,7 +71,8 @@ fn part_of(chunk: &Chunk) -> Option<Part> {
 }
 
 impl Fold {
-    /// Begins a new part for text that goes on after a step, wait or answer. Chat clients take back only whole parts.
+    /// Begins a new part for text that goes on after a step, wait or answer. Chat clients take back
+    /// only whole parts.
     #[must_use]
     pub fn splitting() -> Self {
         Self {
@@ -95,10 +96,12 @@ impl Fold {
             .parts
             .extract_if(self.kept.., |part| !part.kind.is_of_server())
             .collect();
+
         for (place, savepoint) in std::mem::take(&mut self.extended) {
             discarded.push(self.parts[place].clone());
             self.parts[place].roll_back(savepoint);
         }
+
         self.places = self
             .parts
             .iter()
@@ -118,10 +121,12 @@ impl Fold {
         if kind == PartKind::Data && part.is("transient") {
             return Some(Added::Transient(part));
         }
+
         let place = self.insert(part);
         if kind.ends_text() {
             self.split_at = self.split_at.and(Some(self.parts.len()));
         }
+
         if is_kept(chunk, kind, self.keep_seq) {
             self.keep_seq = chunk.seq;
             self.kept = self.parts.len();
@@ -144,6 +149,7 @@ impl Fold {
                 .checked_sub(1)
                 .filter(|last| is_same_sort(&self.parts[*last])),
         };
+
         let first_open = self
             .split_at
             .filter(|_| is_text || part.kind == PartKind::Step)
@@ -156,11 +162,13 @@ impl Fold {
             self.parts.push(part);
             return self.parts.len() - 1;
         };
+
         if place < self.kept {
             self.extended
                 .entry(place)
                 .or_insert_with(|| self.parts[place].savepoint());
         }
+
         self.parts[place].extend(part);
         place
     }
@@ -173,7 +181,8 @@ impl Fold {
         self.parts
     }
 
-    /// Removes the parts that others have replaced, and returns them. No chunk may be added afterwards.
+    /// Removes the parts that others have replaced, and returns them. No chunk may be added
+    /// afterwards.
     pub fn take_replaced(&mut self) -> Vec<Part> {
         take_replaced(&mut self.parts)
     }
@@ -208,10 +217,12 @@ impl Fold {
             ..
         } = self;
         take_replaced(&mut parts);
+
         let mut added = missing_results(&parts);
         if !parts.iter().any(Part::is_answer_text) {
             added.extend(output.and_then(|output| Part::of_document("output", output)));
         }
+
         added.extend(last);
         added.iter_mut().for_each(|part| part.seq = Some(last_seq));
         parts.extend(added);
@@ -229,6 +240,7 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
         /// Set if a descendant asks, about a call in its own stream.
         task_id: Option<String>,
     }
+
     let mut called: HashSet<String> = HashSet::new();
     let mut closed: HashSet<String> = HashSet::new();
     let mut calls_of_questions: HashMap<String, String> = HashMap::new();
@@ -260,6 +272,7 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
             _ => {}
         }
     }
+
     let close = |call: &Part| {
         let id = call.string("id").filter(|id| closed.insert(id.clone()))?;
         let result = Part::new(PartKind::ToolResult)
@@ -271,6 +284,7 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
                 .fold(result, |result, parent| result.with("parent", parent)),
         )
     };
+
     parts
         .iter()
         .filter(|part| part.kind == PartKind::ToolCall)
@@ -292,6 +306,7 @@ impl KeptText {
         if header.restart.is_some() {
             self.text.truncate(self.kept_bytes);
         }
+
         match header.kind {
             PartKind::Text => self
                 .text
@@ -301,8 +316,8 @@ impl KeptText {
         }
     }
 
-    /// The body of a restart's first chunk, with the kept text in front of its content. It keeps its seq, so a reader
-    /// that resumes or deduplicates gets that text exactly once.
+    /// The body of a restart's first chunk, with the kept text in front of its content. It keeps
+    /// its seq, so a reader that resumes or deduplicates gets that text exactly once.
     #[must_use]
     pub fn prepend_to(&self, body: &Json) -> Json {
         #[derive(Deserialize)]
@@ -314,6 +329,7 @@ impl KeptText {
         let Ok(Content { content }) = serde_json::from_str(text) else {
             return body.clone();
         };
+
         // Spliced, since the header has to stay in front.
         let opening_quote = content.get().as_ptr().addr() - text.as_ptr().addr();
         let kept = Json::of(&self.text[..self.kept_bytes]);

@@ -1,12 +1,14 @@
-//! A restore makes a stream give out seqs a second time, so a seq alone no longer says what a reader has seen. Such a
-//! stream gets a new *generation*, and a reader can resume only if it names that generation.
+//! A restore makes a stream give out seqs a second time, so a seq alone no longer says what a
+//! reader has seen. Such a stream gets a new *generation*, and a reader can resume only if it names
+//! that generation.
 
 use crate::base::json::Json;
 
 /// No stream is this long. The libraries read after such a seq to wait only for the task's end.
 const BEYOND_ALL_CHUNKS: u64 = 1 << 48;
 
-/// Whether a reader that resumes after this seq, in the generation `named`, may have chunks that a restore has undone.
+/// Whether a reader that resumes after this seq, in the generation `named`, may have chunks that a
+/// restore has undone.
 #[must_use]
 pub fn must_start_over(after: Option<u64>, named: u64, current: u64) -> bool {
     current != 0

@@ -1,7 +1,7 @@
 //! Splits a body into lines as its bytes arrive, for chunks that are sent as JSON lines.
 //!
-//! A line ends with LF, CR LF or CR; JSON has none of them within a string. Blank lines are counted and skipped, so a
-//! sender can use them to keep its request alive.
+//! A line ends with LF, CR LF or CR; JSON has none of them within a string. Blank lines are counted
+//! and skipped, so a sender can use them to keep its request alive.
 
 /// A line is longer than its bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,8 @@ impl Lines {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Frees the lines that were read once they are most of the buffer, so that it stays in proportion to the rest.
+    /// Frees the lines that were read once they are most of the buffer, so that it stays in
+    /// proportion to the rest.
     fn compact(&mut self) {
         if self.start > self.unread_bytes() {
             self.bytes = self.bytes[self.start..].to_vec();
@@ -52,6 +53,7 @@ impl Lines {
                 self.start += usize::from(*first == b'\n');
                 self.searched = self.start;
             }
+
             let found = memchr::memchr2(b'\n', b'\r', &self.bytes[self.searched..]);
             let start = self.start;
             let end = found.map_or(self.bytes.len(), |at| self.searched + at);
@@ -62,6 +64,7 @@ impl Lines {
                 self.searched = end;
                 return Ok(None);
             }
+
             self.start = end + 1;
             self.searched = end + 1;
             self.is_after_return = self.bytes[end] == b'\r';
@@ -96,6 +99,7 @@ mod tests {
                 Some(part) => lines.push(part),
                 None => lines.end(),
             }
+
             loop {
                 match lines.next(bytes_max) {
                     Ok(Some((number, line))) => {
@@ -106,6 +110,7 @@ mod tests {
                 }
             }
         }
+
         Ok(found)
     }
 

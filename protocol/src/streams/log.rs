@@ -1,9 +1,9 @@
-//! The log of one task's output as a pure state machine: it gives each chunk its seq, keeps the newest in memory, and
-//! tells readers where to read.
+//! The log of one task's output as a pure state machine: it gives each chunk its seq, keeps the
+//! newest in memory, and tells readers where to read.
 //!
-//! The store holds every chunk; memory holds a suffix of them, and always all that the store has not confirmed. A
-//! reader is a cursor: [`StreamLog::read`] says what comes after it, or that the store has it, or that it is at the
-//! end.
+//! The store holds every chunk; memory holds a suffix of them, and always all that the store has
+//! not confirmed. A reader is a cursor: [`StreamLog::read`] says what comes after it, or that the
+//! store has it, or that it is at the end.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -83,7 +83,8 @@ impl StreamLog {
         self.summary
     }
 
-    /// Whether the summary covers all chunks. It must before a new attempt's first chunk is appended.
+    /// Whether the summary covers all chunks. It must before a new attempt's first chunk is
+    /// appended.
     #[must_use]
     pub const fn is_summarised(&self) -> bool {
         self.summary.last_seq == self.last_seq
@@ -108,8 +109,8 @@ impl StreamLog {
         chunk
     }
 
-    /// Appends a durable, already numbered chunk from the store or another node. Returns whether it was next in
-    /// sequence.
+    /// Appends a durable, already numbered chunk from the store or another node. Returns whether it
+    /// was next in sequence.
     pub fn append_durable(&mut self, chunk: Chunk) -> bool {
         let is_next = chunk.seq == self.last_seq + 1;
         if is_next {
@@ -128,7 +129,8 @@ impl StreamLog {
         Some(self.append(NewChunk::empty(), now))
     }
 
-    /// Whether all that was appended is durable, and no half of a character waits for its other half.
+    /// Whether all that was appended is durable, and no half of a character waits for its other
+    /// half.
     #[must_use]
     pub fn is_flushed(&self) -> bool {
         self.half.is_none() && self.last_seq <= self.durable_seq()
@@ -145,6 +147,7 @@ impl StreamLog {
                 }
             }
         }
+
         self.durable_seq = self.durable_seq.min(last_seq);
         if self.summary.last_seq > last_seq {
             self.summary = Summary::default();
@@ -176,7 +179,8 @@ impl StreamLog {
         self.durable_seq = self.durable_seq.max(seq.min(self.last_seq));
     }
 
-    /// Evicts the oldest durable chunks until the log is within the limits. Returns the bytes freed.
+    /// Evicts the oldest durable chunks until the log is within the limits. Returns the bytes
+    /// freed.
     pub fn trim(&mut self, retain: Retain) -> usize {
         let before = self.bytes;
         while self.chunks.len() > retain.chunks_max || self.bytes > retain.bytes_max {
@@ -191,6 +195,7 @@ impl StreamLog {
                 }
             }
         }
+
         before - self.bytes
     }
 
@@ -201,18 +206,21 @@ impl StreamLog {
         self.chunks.len() > slack(retain.chunks_max) || self.bytes > slack(retain.bytes_max)
     }
 
-    /// Reads the chunks in `(after, upto]`, limited to about `bytes_max` bytes but at least one chunk.
+    /// Reads the chunks in `(after, upto]`, limited to about `bytes_max` bytes but at least one
+    /// chunk.
     #[must_use]
     pub fn read(&self, after: u64, upto: u64, bytes_max: usize) -> Read<'_> {
         if after >= self.last_seq.min(upto) {
             return Read::End;
         }
+
         let first = self.first_in_memory();
         if after + 1 < first {
             return Read::Stored {
                 upto: upto.min(first - 1),
             };
         }
+
         let skip = usize::try_from(after + 1 - first).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let mut chunks = Vec::new();
@@ -228,6 +236,7 @@ impl StreamLog {
             }
             chunks.push(chunk);
         }
+
         Read::Chunks(chunks)
     }
 
@@ -283,8 +292,9 @@ const AFTER_SEQ_ALIASES: [&str; 6] = [
     "lastEventId",
 ];
 
-/// The resume cursor (`after_seq`) of a join payload. A payload that is not an object has none, since Phoenix accepts
-/// any. An alias whose value is not a seq is ignored: it may mean something else.
+/// The resume cursor (`after_seq`) of a join payload. A payload that is not an object has none,
+/// since Phoenix accepts any. An alias whose value is not a seq is ignored: it may mean something
+/// else.
 ///
 /// # Errors
 /// `invalid_payload` when it is no whole number.
@@ -292,6 +302,7 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
     if !payload.trim_start().starts_with('{') {
         return Ok(None);
     }
+
     // Raw, so that a refusal names this field and nothing inside it.
     let sent: BTreeMap<String, Json> = json::read_object(payload)?;
     match sent.get("after_seq") {

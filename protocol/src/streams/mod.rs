@@ -1,7 +1,8 @@
 //! A task's streamed output.
 //!
 //! # Layout
-//! * [`chunk`]: one chunk and its encoding; [`piece`]: its text; [`part`]: its type, if it is more than text
+//! * [`chunk`]: one chunk and its encoding; [`piece`]: its text; [`part`]: its type, if it is more
+//!   than text
 //! * [`log`]: gives each chunk its seq; [`summary`]: what that needs of all earlier chunks
 //! * [`fold`]: turns chunks into whole parts; [`replaced`]: those that an ended task leaves out
 //! * [`generation`]: tells positions from before a restore from those after it

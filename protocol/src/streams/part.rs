@@ -75,7 +75,8 @@ impl PartKind {
         }
     }
 
-    /// A chunk that extends a part repeats only what identifies it, so a call's `name` is not among these.
+    /// A chunk that extends a part repeats only what identifies it, so a call's `name` is not among
+    /// these.
     const fn required_fields(self) -> &'static [&'static str] {
         match self {
             Self::ToolCall | Self::Task | Self::Message => &["id"],
@@ -88,7 +89,8 @@ impl PartKind {
     }
 }
 
-/// The first bytes that a field's JSON may have, and that in words. `None` for a field that takes any JSON.
+/// The first bytes that a field's JSON may have, and that in words. `None` for a field that takes
+/// any JSON.
 fn form_of(field: &str) -> Option<(&'static [u8], &'static str)> {
     match field {
         "id" | "parent" | "text" | "name" | "call" | "url" | "media_type" | "status"
@@ -189,6 +191,7 @@ impl Part {
         let mut fields: Fields = json.parse().map_err(|_| {
             Refusal::invalid("must be an object with a `type` field").named(path.to_owned())
         })?;
+
         // Python clients send `None` for the fields that they leave out.
         fields.retain(|name, value| {
             name != "seq" && (form_of(name).is_none() || value.as_bytes() != b"null")
@@ -200,6 +203,7 @@ impl Part {
             let names: Vec<&str> = kinds.iter().map(|kind| kind.as_str()).collect();
             invalid("type", format!("must be one of {}", names.join(", ")))
         })?;
+
         for (name, value) in &fields {
             if let Some((first_bytes, form)) = form_of(name)
                 && !value
@@ -210,6 +214,7 @@ impl Part {
                 return Err(invalid(name, format!("must be {form}")));
             }
         }
+
         if let Some(name) = kind
             .required_fields()
             .iter()
@@ -217,6 +222,7 @@ impl Part {
         {
             return Err(invalid(name, "is missing".into()));
         }
+
         let text = kind
             .text_field()
             .and_then(|name| fields.remove(name)?.parse().ok());
@@ -235,6 +241,7 @@ impl Part {
                 "is missing. A tool result must have `output`, `error` or `denied: true`".into(),
             ));
         }
+
         Ok(part)
     }
 
@@ -305,7 +312,8 @@ impl Part {
         }
     }
 
-    /// Appends the text of a later chunk, merges its `extra` by protocol, and takes its other fields.
+    /// Appends the text of a later chunk, merges its `extra` by protocol, and takes its other
+    /// fields.
     pub(crate) fn extend(&mut self, later: Self) {
         if let Some(text) = later.text {
             self.text.get_or_insert_default().push_str(&text);
@@ -327,6 +335,7 @@ fn merge_field(fields: &mut Fields, name: String, value: Json, levels: u8) {
         fields.insert(name, value);
         return;
     };
+
     for (inner, value) in later {
         merge_field(&mut merged, inner, value, levels - 1);
     }

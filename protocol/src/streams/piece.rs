@@ -1,9 +1,10 @@
-//! Pieces of streamed text. JavaScript slices strings between UTF-16 units, so a cut can split a surrogate pair,
-//! usually an emoji. The halves are rejoined here; one that stays alone becomes U+FFFD.
+//! Pieces of streamed text. JavaScript slices strings between UTF-16 units, so a cut can split a
+//! surrogate pair, usually an emoji. The halves are rejoined here; one that stays alone becomes
+//! U+FFFD.
 //!
-//! A trailing half is stored with the chunk it ends (`half` in a stream chunk's body, three trailing bytes on a task
-//! channel) and read by the next chunk. It is therefore as durable as the acknowledgement and survives a change of
-//! owner.
+//! A trailing half is stored with the chunk it ends (`half` in a stream chunk's body, three
+//! trailing bytes on a task channel) and read by the next chunk. It is therefore as durable as the
+//! acknowledgement and survives a change of owner.
 
 use std::fmt;
 
@@ -98,6 +99,7 @@ impl Piece {
             Some((text, half)) => (text, Some(half)),
             None => (rest, None),
         };
+
         Self {
             text: replace_surrogates(text),
             halves: Halves { begins, ends },
@@ -110,14 +112,15 @@ impl Piece {
         self.text.is_empty() && self.halves.are_none()
     }
 
-    /// Whether the piece starts with a low surrogate, which may pair with the end of the previous piece.
+    /// Whether the piece starts with a low surrogate, which may pair with the end of the previous
+    /// piece.
     #[must_use]
     pub fn begins_with_half(&self) -> bool {
         self.halves.begins.is_some()
     }
 
-    /// Joins the previous piece's trailing surrogate, `before`, to this one. Returns the text and, separately, this
-    /// piece's trailing surrogate.
+    /// Joins the previous piece's trailing surrogate, `before`, to this one. Returns the text and,
+    /// separately, this piece's trailing surrogate.
     #[must_use]
     pub fn behind(self, before: Option<HighSurrogate>) -> (String, Option<HighSurrogate>) {
         let Self {
@@ -131,6 +134,7 @@ impl Piece {
                 .and_then(Result::ok),
             _ => None,
         };
+
         (
             format!("{}{text}", met.unwrap_or(char::REPLACEMENT_CHARACTER)),
             ends,
@@ -152,11 +156,13 @@ pub fn from_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Pi
             Ok(text.to_owned().into())
         }
 
-        // serde_json hands strings read as bytes over with lone surrogates in their three-byte form.
+        // serde_json hands strings read as bytes over with lone surrogates in their three-byte
+        // form.
         fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Piece, E> {
             Ok(Piece::of(bytes))
         }
     }
+
     struct RawPiece(Piece);
     impl<'de> Deserialize<'de> for RawPiece {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -221,6 +227,7 @@ mod tests {
         ] {
             assert_eq!(joined(pieces), (text.to_owned(), left), "{pieces:?}");
         }
+
         assert!(piece(r#""""#).is_empty() && !piece(r#""\ud83d""#).is_empty());
         assert!(
             serde_json::from_str::<TextField>(r#"{"text":null}"#)
@@ -242,6 +249,7 @@ mod tests {
                 Some((b"a".as_slice(), half))
             );
         }
+
         assert_eq!(HighSurrogate::read("de00"), None);
         assert_eq!(HighSurrogate::split_from("😀".as_bytes()), None);
     }

@@ -1,4 +1,5 @@
-//! The parts that a relayed A2A server has replaced. A stream only grows, so they are left out once its task has ended.
+//! The parts that a relayed A2A server has replaced. A stream only grows, so they are left out once
+//! its task has ended.
 
 use std::collections::{HashMap, HashSet};
 
@@ -43,6 +44,7 @@ pub fn are_replaced(parts: &[Part]) -> Vec<bool> {
         }
         version.1.push_str(parts[place].text());
     }
+
     let texts: HashSet<&str> = artifacts.values().map(|(_, text)| text.as_str()).collect();
     let is_replaced = |(place, origin): (usize, &Origin)| match origin.artifact_id.as_deref() {
         Some(id) => artifacts.get(id).is_some_and(|(first, _)| place < *first),

@@ -27,12 +27,15 @@ impl Summary {
         if chunk.seq != self.last_seq + 1 {
             return;
         }
+
         let header = Header::of(&chunk.body);
         if is_kept(chunk, header.kind, self.keep_seq) {
             self.keep_seq = chunk.seq;
         }
+
         self.last_seq = chunk.seq;
-        // Neither a lost chunk's attempt nor its key is known, so these two take the highest that was seen.
+        // Neither a lost chunk's attempt nor its key is known, so these two take the highest that
+        // was seen.
         self.attempt = self.attempt.max(header.attempt);
         self.server_parts = self
             .server_parts
@@ -50,7 +53,8 @@ pub(super) fn output_bytes(chunk: &Chunk) -> usize {
         .max(1)
 }
 
-/// Whether a restart keeps all up to this chunk. The server's parts that directly follow a step belong to no unfinished one.
+/// Whether a restart keeps all up to this chunk. The server's parts that directly follow a step
+/// belong to no unfinished one.
 pub(super) fn is_kept(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
     kind.is_of_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
 }

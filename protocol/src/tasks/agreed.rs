@@ -23,7 +23,8 @@ pub fn agreed_capability(terms: &Json) -> Option<String> {
 }
 
 impl TaskRequest {
-    /// An agreement that names no capability may be from a time when its provider had only a cheaper one.
+    /// An agreement that names no capability may be from a time when its provider had only a
+    /// cheaper one.
     pub fn check_discount(&self, agreement: &Document, handlers: &Handlers) -> Result<(), Refusal> {
         let is_discount = handlers
             .terms(&self.capability)
@@ -39,6 +40,7 @@ impl TaskRequest {
                  agreement's `terms` name the capability. Negotiate a new agreement with those terms",
             ));
         }
+
         Ok(())
     }
 
@@ -51,6 +53,7 @@ impl TaskRequest {
                 "the agreement was negotiated for an existing task, and cannot pay for a new task",
             );
         }
+
         if *self
             .provider_agent_id
             .get_or_insert(agreement.provider_agent_id)
@@ -61,6 +64,7 @@ impl TaskRequest {
                 "must be the provider that signed the agreement",
             );
         }
+
         if *self.price.get_or_insert(agreement.amount) != agreement.amount {
             let refusal = Refusal::field(
                 ErrorCode::AmountMismatch,
@@ -69,9 +73,11 @@ impl TaskRequest {
             );
             return Err(refusal.with("expected", &agreement.amount));
         }
+
         let Some(capability) = agreed_capability(&agreement.terms) else {
             return Ok(());
         };
+
         if self.capability.is_empty() {
             self.capability = capability;
         } else if normalized(&self.capability) != normalized(&capability) {
@@ -80,6 +86,7 @@ impl TaskRequest {
                 "must match the capability in the agreement's terms",
             );
         }
+
         Ok(())
     }
 }

@@ -100,6 +100,7 @@ impl BulkRequest {
                 "the request specifies a capability in both `capability` and `tags`. Remove one of the two",
             ));
         }
+
         selection.tags = Tags::from_iter(capability).with(&selection.tags);
         let has_others = self.status.is_some() || self.external_client.is_some();
         if selection == Selection::default() && !has_others && self.action == ActionName::Cancel {
@@ -132,6 +133,7 @@ impl BulkRequest {
             ("created_after", self.created_after.as_deref()),
             ("created_before", self.created_before.as_deref()),
         ];
+
         let blank = filters
             .into_iter()
             .find(|(_, text)| text.is_some_and(|text| text.trim().is_empty()));
@@ -156,6 +158,7 @@ impl BulkRequest {
             };
             return Err(invalid("status", message));
         }
+
         match (self.action, self.question.clone(), self.value.clone()) {
             (ActionName::Retry, None, None) => Ok(Action::Retry),
             (ActionName::Cancel, None, None) => Ok(Action::Cancel),
@@ -223,6 +226,7 @@ mod tests {
                 .unwrap()
                 .read(Timestamp::default())
         };
+
         for (text, field) in [
             (r#"{"action":"cancel"}"#, None),
             (r#"{"action":"retry","tags":{}}"#, Some("tags")),
@@ -237,6 +241,7 @@ mod tests {
         ] {
             assert_eq!(read(text).unwrap_err().field.as_deref(), field, "{text}");
         }
+
         let (_, by_text) = read(r#"{"action":"cancel","tags":"org=7"}"#).unwrap();
         assert_eq!(
             by_text,

@@ -1,17 +1,20 @@
-//! A task's channel as a pure state machine: input from the client and output from the provider, each under the
-//! sender's own seqs and closed by a checksum, plus progress and a checkpoint. The store holds the bytes; this module
-//! decides what may be added.
+//! A task's channel as a pure state machine: input from the client and output from the provider,
+//! each under the sender's own seqs and closed by a checksum, plus progress and a checkpoint. The
+//! store holds the bytes; this module decides what may be added.
 //!
 //! * The receiver orders chunks by seq, so no node has to sequence them and a channel has no owner.
-//! * A direction starts at seq 0 or 1, fixed by its first chunk. If that has neither, it starts at 1 unless chunk 0
-//!   arrives. A missing chunk at either end leaves no gap and shows as a checksum mismatch.
-//! * The checksum is computed at the end, over the stored bytes in pieces of `limits.stream_read_bytes_max`. A running
-//!   hash would need state for each stream, and any gap would invalidate it.
-//! * Anything the provider stores starts the task, so a task that has output is not reassigned. A task can thus be in
-//!   progress before the first chunk of its task stream.
+//! * A direction starts at seq 0 or 1, fixed by its first chunk. If that has neither, it starts at
+//!   1 unless chunk 0 arrives. A missing chunk at either end leaves no gap and shows as a checksum
+//!   mismatch.
+//! * The checksum is computed at the end, over the stored bytes in pieces of
+//!   `limits.stream_read_bytes_max`. A running hash would need state for each stream, and any gap
+//!   would invalidate it.
+//! * Anything the provider stores starts the task, so a task that has output is not reassigned. A
+//!   task can thus be in progress before the first chunk of its task stream.
 //!
 //! # Layout
-//! * this file: one direction: chunks, their order of arrival, the end; [`batch`]: chunks of many streams at once
+//! * this file: one direction: chunks, their order of arrival, the end; [`batch`]: chunks of many
+//!   streams at once
 //! * [`payloads`]: what clients push, and its bounds
 
 pub mod batch;
@@ -132,7 +135,8 @@ pub struct ChannelChunk {
 /// The state of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamState {
-    /// The first seq, 0 or 1, once that is known: fixed by the first chunk if it bears one of them, else by chunk 0.
+    /// The first seq, 0 or 1, once that is known: fixed by the first chunk if it bears one of them,
+    /// else by chunk 0.
     pub base: Option<u64>,
     /// The highest seq; none without a chunk.
     pub last_seq: Option<u64>,
@@ -171,10 +175,12 @@ impl From<&Limits> for StreamBounds {
 }
 
 impl StreamState {
-    /// Takes a chunk. `is_same` says whether the stored chunk of that seq has the same bytes, if there is one.
+    /// Takes a chunk. `is_same` says whether the stored chunk of that seq has the same bytes, if
+    /// there is one.
     ///
     /// # Errors
-    /// `seq_conflict`, `stream_complete`, `stream_too_large`, or a seq before the first. Nothing changes.
+    /// `seq_conflict`, `stream_complete`, `stream_too_large`, or a seq before the first. Nothing
+    /// changes.
     pub fn take(
         &mut self,
         seq: u64,
@@ -188,9 +194,11 @@ impl StreamState {
             Some(false) => return Err(Refusal::new(ErrorCode::SeqConflict).with("seq", &seq)),
             None => {}
         }
+
         if let Some(closing) = &self.closing {
             return Err(already_complete(closing));
         }
+
         if seq == 0 && self.base == Some(1) {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -198,6 +206,7 @@ impl StreamState {
                 "must be at least 1, because this stream's chunks are numbered from 1",
             ));
         }
+
         let bytes = self.bytes.saturating_add(size as u64);
         // A seq so far away that the chunks before it do not fit: the stream could never end.
         let reach = seq.saturating_sub(self.first_seq()).saturating_add(1);
@@ -214,14 +223,17 @@ impl StreamState {
                     value: bounds.chunks_max,
                 }
             };
+
             let refusal = limit.refusal(ErrorCode::StreamTooLarge);
             return Err(refusal
                 .with("max_bytes", &bounds.bytes_max)
                 .with("max_chunks", &bounds.chunks_max));
         }
+
         if seq == 0 || seq == 1 && self.chunks == 0 {
             self.base = Some(seq);
         }
+
         self.last_seq = self.last_seq.max(Some(seq));
         self.chunks += 1;
         self.bytes = bytes;
@@ -253,8 +265,8 @@ fn already_complete(closing: &Closing) -> Refusal {
         .with("total_size", &closing.total_size)
 }
 
-/// Checks a stream against its closing, chunk by chunk in the order of seqs: it holds a hash and a bounded list, never
-/// the bytes.
+/// Checks a stream against its closing, chunk by chunk in the order of seqs: it holds a hash and a
+/// bounded list, never the bytes.
 #[derive(Clone, Debug)]
 pub struct Verifier {
     next_seq: u64,
@@ -262,7 +274,8 @@ pub struct Verifier {
     size: u64,
     missing: Vec<u64>,
     missing_count: u64,
-    /// Whether the last chunk ended in a high surrogate, which stays unpaired unless another chunk follows.
+    /// Whether the last chunk ended in a high surrogate, which stays unpaired unless another chunk
+    /// follows.
     ends_with_half: bool,
 }
 
@@ -307,16 +320,19 @@ impl Verifier {
         if self.ends_with_half {
             self.take(self.next_seq, "\u{FFFD}".as_bytes());
         }
+
         if self.missing_count > 0 {
             let refusal = Refusal::new(ErrorCode::MissingChunks);
             return Err(refusal
                 .with("seqs", &self.missing)
                 .with("count", &self.missing_count));
         }
+
         let actual = Checksum::from_bytes(self.hash.finalize().into());
         if actual == closing.checksum && self.size == closing.total_size {
             return Ok(());
         }
+
         Err(Refusal::new(ErrorCode::ChecksumMismatch)
             .with("expected", &closing.checksum)
             .with("actual", &actual)

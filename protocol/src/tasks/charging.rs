@@ -1,4 +1,5 @@
-//! Pays parts of a task's `up_to`. A worker names the total that it has charged so far, so a repeated request pays nothing.
+//! Pays parts of a task's `up_to`. A worker names the total that it has charged so far, so a
+//! repeated request pays nothing.
 
 use super::record::payment::Escrow;
 use super::record::{Task, TaskRequest};
@@ -27,8 +28,10 @@ impl Task {
         if total <= charges.charged || self.provider == self.client {
             return None;
         }
+
         let before = std::mem::replace(&mut charges.charged, total);
         let amount = total.micros() - before.micros();
+
         // The fee is rounded once for the total, or small charges would avoid it.
         let fee = self.payment.fee_of(total).micros() - self.payment.fee_of(before).micros();
         let escrow = Account::Escrow {
@@ -40,6 +43,7 @@ impl Task {
             (Account::Agent(self.provider), amount - fee),
             (Account::Fees, fee),
         ];
+
         Some(of_task(
             EntryKind::EscrowRelease,
             self.id,
@@ -58,6 +62,7 @@ impl Task {
         let Some(((own, old), up_to)) = own.zip(old.charges()).zip(self.payment.price) else {
             return;
         };
+
         own.earlier = old.earlier.saturating_add(old.charged).min(up_to);
         let rest = up_to.saturating_sub(own.earlier);
         self.payment.fee = self.payment.fee_of(rest);

@@ -68,6 +68,7 @@ impl ChunkRequest {
                 message,
             ));
         }
+
         let text: Option<String> = self.task_id.as_ref().and_then(|id| id.parse().ok());
         text.and_then(|id| id.parse().ok())
             .ok_or_else(|| ErrorCode::Unauthorized.into())
@@ -91,6 +92,7 @@ impl ChunkRequest {
             )
             .at(&limit)
         };
+
         let content = self
             .content
             .or_else(|| self.part.as_ref().map(|_| Piece::default()));
@@ -112,12 +114,14 @@ impl ChunkRequest {
                     )
                 })?,
         };
+
         let metadata = self.metadata.unwrap_or_else(Json::empty_object);
         check_document(
             &metadata,
             "metadata",
             limit!(limits, chunk_metadata_bytes_max),
         )?;
+
         if !metadata.as_bytes().starts_with(b"{") {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -125,6 +129,7 @@ impl ChunkRequest {
                 "must be an object",
             ));
         }
+
         let key = self
             .idempotency_key
             .as_ref()
@@ -168,9 +173,11 @@ fn read_part(
             "is allowed only when `part.type` is \"step\"",
         ));
     }
+
     let Some(mut part) = part else {
         return Ok(None);
     };
+
     if part.kind != PartKind::Text && !content.is_empty() {
         return Err(Refusal::field(
             ErrorCode::InvalidContent,
@@ -178,6 +185,7 @@ fn read_part(
             "must be empty unless `part.type` is \"text\"",
         ));
     }
+
     match part.text.take_if(|_| part.kind == PartKind::Text) {
         Some(text) if content.is_empty() => *content = text.into(),
         Some(text) if text != content.text => {
@@ -189,6 +197,7 @@ fn read_part(
         }
         _ => {}
     }
+
     let checkpoint = checkpoint
         .map(|sent| NewCheckpoint::read(sent, limits))
         .transpose()?;
@@ -206,6 +215,7 @@ fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
     if fits {
         return Ok(key.into());
     }
+
     let message = format!(
         "must have 1 to {} bytes without control characters",
         limits.idempotency_key_bytes_max
@@ -241,6 +251,7 @@ mod tests {
             chunk(r#"{"content":"a","kind":null}"#).unwrap().kind,
             ChunkKind::Artifact
         );
+
         assert_eq!(
             chunk(r#"{"content":"a","idempotency_key":"k"}"#)
                 .unwrap()
@@ -248,6 +259,7 @@ mod tests {
                 .as_deref(),
             Some("k")
         );
+
         let long = format!("{{\"content\":\"{}\"}}", "é".repeat(32 * 1024 + 1));
         for (json, code) in [
             ("{}", ErrorCode::InvalidContent),

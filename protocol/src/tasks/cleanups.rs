@@ -1,6 +1,7 @@
 //! Cleanups: tasks that a worker defers, and that the server submits when the deferring task ends.
 //!
-//! A cleanup task has no parent, conversation, end user, tags or budget, so nothing that stops the ended task reaches it.
+//! A cleanup task has no parent, conversation, end user, tags or budget, so nothing that stops the
+//! ended task reaches it.
 
 use std::collections::HashMap;
 
@@ -81,12 +82,14 @@ impl DeferRequest {
                  task",
             ));
         }
+
         let request = TaskRequest {
             capability: self.capability,
             input: self.input,
             ..TaskRequest::default()
         };
         request.check(limits)?;
+
         let capability = request.capability;
         let input = request.input.unwrap_or_else(Json::null);
         if input.as_bytes().len() > INPUT_BYTES_MAX {
@@ -95,6 +98,7 @@ impl DeferRequest {
                 format!("must have at most {INPUT_BYTES_MAX} bytes of JSON"),
             ));
         }
+
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
                 "capability",
@@ -102,9 +106,12 @@ impl DeferRequest {
                  capabilities",
             ));
         }
+
         let step = id_of(&[self.step.as_bytes()]);
         let when = self.when.unwrap_or_default();
-        // A step that runs again with another input has acquired another resource, which needs its own cleanup.
+
+        // A step that runs again with another input has acquired another resource, which needs its
+        // own cleanup.
         let id = id_of(&[
             &owner_of_client(worker.id, worker.owner),
             &step,
@@ -112,6 +119,7 @@ impl DeferRequest {
             when.as_str().as_bytes(),
             &fingerprint(&input).to_be_bytes(),
         ]);
+
         Ok(Cleanup {
             id,
             step,
@@ -216,6 +224,7 @@ impl CleanupChange {
             }
             Self::Defer(_) => return Ok(()),
         };
+
         Err(Refusal::saying(
             ErrorCode::LimitReached,
             format!("a task can have at most {limit}"),
@@ -278,12 +287,14 @@ pub fn tasks_for(
     if let Some(worker) = &mut worker {
         worker.sticky_ms.get_or_insert(STICKY_MS_DEFAULT);
     }
+
     let mut newest = HashMap::new();
     let mut tasks = Vec::new();
     for (cleanup, owner) in pending {
         if cleanup.when == CleanupCondition::Unsuccessful && ended.status == TaskStatus::Completed {
             continue;
         }
+
         let entropy = id_of(&[ended.id.as_bytes(), &cleanup.id]);
         let id = TaskId::new(now, entropy.first_chunk().copied().unwrap_or_default());
         let next = newest.insert(owner_of_client(cleanup.agent, owner), id);
@@ -295,17 +306,20 @@ pub fn tasks_for(
             next,
             document: None,
         }));
+
         record.named_worker.clone_from(&worker);
         if let Some(owner) = owner {
             record.terms.audience = QueueAudience::Owner(owner);
             record.terms.policy.is_named = false;
         }
+
         let request = TaskRequest {
             capability: cleanup.capability,
             input: Some(cleanup.input),
             provider_agent_id: owner.is_none().then_some(cleanup.agent),
             ..TaskRequest::default()
         };
+
         tasks.push((
             cleanup.id,
             Task {
@@ -314,5 +328,6 @@ pub fn tasks_for(
             },
         ));
     }
+
     tasks
 }

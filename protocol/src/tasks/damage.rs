@@ -1,12 +1,13 @@
-//! Keeps a task with a damaged document from its workers, who would take the store's substitute for the real one.
+//! Keeps a task with a damaged document from its workers, who would take the store's substitute for
+//! the real one.
 
 use super::record::progress::Checkpoint;
 use super::record::{Ending, Task, TaskStatus};
 use crate::base::json::Json;
 use crate::step_records::record::{ClaimedRecord, RecordPage};
 
-/// What the store reads in place of a damaged document. The leading space, which no parsed document keeps, tells the
-/// substitute from a peer's copy of this error.
+/// What the store reads in place of a damaged document. The leading space, which no parsed document
+/// keeps, tells the substitute from a peer's copy of this error.
 pub const SUBSTITUTE: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 

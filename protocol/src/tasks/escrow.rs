@@ -1,12 +1,13 @@
 //! The ledger entries that hold and settle a task's price.
 //!
-//! The price is held in the ledger if the operator or the owner has ever funded the client agent, or if
-//! `ledger.required` is set. Other clients settle elsewhere and need not know about the ledger. Income from other
-//! agents is not funding: otherwise anyone could get an agent's hirings refused by paying it a cent.
+//! The price is held in the ledger if the operator or the owner has ever funded the client agent,
+//! or if `ledger.required` is set. Other clients settle elsewhere and need not know about the
+//! ledger. Income from other agents is not funding: otherwise anyone could get an agent's hirings
+//! refused by paying it a cent.
 //!
-//! The platform fee is fixed when the task is created, so a configuration change alters no existing deal. A hiring that
-//! fails at once holds and refunds its price in one transaction: both entries are visible, and a client that cannot pay
-//! gets that error first.
+//! The platform fee is fixed when the task is created, so a configuration change alters no existing
+//! deal. A hiring that fails at once holds and refunds its price in one transaction: both entries
+//! are visible, and a client that cannot pay gets that error first.
 
 use super::record::charges::Charges;
 use super::record::payment::Escrow;
@@ -18,8 +19,8 @@ use crate::base::time::Timestamp;
 use crate::money::ledger::{self, Account, Entry, EntryKind, of_task};
 
 impl Task {
-    /// Whether the task has the price of the agent's handler in escrow, or else its base price if that is required. An
-    /// agreement replaces both.
+    /// Whether the task has the price of the agent's handler in escrow, or else its base price if
+    /// that is required. An agreement replaces both.
     #[must_use]
     pub fn pays_enough(&self, agent: &Agent, require_base_price: bool) -> bool {
         let held = self
@@ -29,6 +30,7 @@ impl Task {
         if self.agreement().is_some() || agent.id == self.client {
             return true;
         }
+
         match agent.handlers.terms(&self.capability).price {
             Some(price) => held >= price,
             None => {
@@ -45,6 +47,7 @@ impl Task {
         if self.pays_enough(agent, require_base_price) {
             return Ok(());
         }
+
         if let Some(price) = agent.handlers.terms(&self.capability).price {
             let message = format!(
                 "must be at least {price}, which is the agent's price for this capability. Muster takes \
@@ -54,6 +57,7 @@ impl Task {
                 Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price)
             );
         }
+
         let message = format!(
             "price must be at least {}, which is the agent's `base_price` (see the server setting \
              `tasks.require_base_price`). Muster takes the price from your balance and holds it in escrow",
@@ -75,12 +79,14 @@ impl Task {
         }
     }
 
-    /// The ledger entry for ending with this status, if money is held, and the resulting escrow state.
+    /// The ledger entry for ending with this status, if money is held, and the resulting escrow
+    /// state.
     #[must_use]
     pub fn settlement(&self, ended: TaskStatus, at: Timestamp) -> (Option<Entry>, Escrow) {
         if self.payment.escrow != Escrow::Held {
             return (None, self.payment.escrow);
         }
+
         if let Some(Charges { charged, .. }) = self.charges() {
             let rest = self
                 .payment
@@ -88,6 +94,7 @@ impl Task {
                 .unwrap_or_default()
                 .saturating_sub(charged)
                 .micros();
+
             let moves = [
                 (
                     Account::Escrow {
@@ -98,6 +105,7 @@ impl Task {
                 ),
                 (Account::Agent(self.client), rest),
             ];
+
             let refund =
                 (rest > 0).then(|| of_task(EntryKind::EscrowRefund, self.id, "settle", at, &moves));
             return (
@@ -109,6 +117,7 @@ impl Task {
                 },
             );
         }
+
         // No money moves between an agent and itself, not even a fee.
         let ended = if self.provider == self.client {
             TaskStatus::Cancelled
@@ -124,8 +133,8 @@ impl Task {
     }
 }
 
-/// Pays the escrow to the provider, less the fee, if the task completed; otherwise refunds the client. Both entries use
-/// the same key, so a task settles only once.
+/// Pays the escrow to the provider, less the fee, if the task completed; otherwise refunds the
+/// client. Both entries use the same key, so a task settles only once.
 #[must_use]
 pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
     let price = task.payment.price.unwrap_or_default().micros();
@@ -134,6 +143,7 @@ pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
         task: task.id,
         holder: task.client,
     };
+
     if ended == TaskStatus::Completed {
         let moves = [
             (escrow, -price),
@@ -142,6 +152,7 @@ pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
         ];
         return of_task(EntryKind::EscrowRelease, task.id, "settle", at, &moves);
     }
+
     let moves = [(escrow, -price), (Account::Agent(task.client), price)];
     of_task(EntryKind::EscrowRefund, task.id, "settle", at, &moves)
 }
@@ -167,6 +178,7 @@ mod tests {
             payment("0.00002", None, 500).unwrap().fee,
             amount("0.000001")
         );
+
         assert_eq!(
             payment("9223372036854.775807", None, 10_000)
                 .unwrap()
@@ -174,6 +186,7 @@ mod tests {
                 .micros(),
             i64::MAX
         );
+
         assert_eq!(
             payment("10", Some(amount("10")), 0).unwrap().escrow,
             Escrow::Held
@@ -185,6 +198,7 @@ mod tests {
             Escrow::None,
             "nothing to hold"
         );
+
         assert_eq!(Payment::new(None, None, 500, true), Ok(Payment::default()));
         let held = payment("10", None, 500).unwrap();
         let earned = |escrow| Payment { escrow, ..held }.earned();
@@ -194,6 +208,7 @@ mod tests {
             [None; 3],
             "it was not paid"
         );
+
         assert_eq!(
             Payment::new(Some(amount("1")), None, 0, false)
                 .unwrap()

@@ -1,7 +1,8 @@
 //! Hirings: a user's order to an agent, carried out as a task.
 //!
-//! A hiring's state is derived from its task; database triggers copy it to the hiring's row only so that lists by state
-//! can use an index. A retry creates a new task, and messages stay with the hiring.
+//! A hiring's state is derived from its task; database triggers copy it to the hiring's row only so
+//! that lists by state can use an index. A retry creates a new task, and messages stay with the
+//! hiring.
 
 use serde::{Deserialize, Serialize};
 
@@ -193,6 +194,7 @@ mod tests {
         ] {
             assert_eq!(HiringStatus::from(status).task_status(), status);
         }
+
         assert!(HiringStatus::Failed.check_retry().is_ok());
         assert_eq!(
             HiringStatus::Completed.check_retry().unwrap_err().code,

@@ -1,11 +1,13 @@
-//! Task notifications on the topics of agents and users, and the cursor that records which they have received.
+//! Task notifications on the topics of agents and users, and the cursor that records which they
+//! have received.
 //!
-//! Missed notifications are derived from the tasks on reconnect. There is no queue of them, so nothing is written for
-//! an absent client and no committed change can be missing.
+//! Missed notifications are derived from the tasks on reconnect. There is no queue of them, so
+//! nothing is written for an absent client and no committed change can be missing.
 //!
-//! A ping follows each notification and only its pong advances the cursor: a busy worker keeps sending heartbeats while
-//! notifications sit unread. A timestamp alone is not enough, because clocks differ and a change is published a moment
-//! after its time, so the cursor also lists the notifications of the last seconds.
+//! A ping follows each notification and only its pong advances the cursor: a busy worker keeps
+//! sending heartbeats while notifications sit unread. A timestamp alone is not enough, because
+//! clocks differ and a change is published a moment after its time, so the cursor also lists the
+//! notifications of the last seconds.
 
 use std::collections::VecDeque;
 
@@ -21,7 +23,8 @@ use crate::wire::topic::{agent_topic, event, hirer_topic};
 
 /// Maximum notices listed in one recipient's cursor.
 const KEPT_MAX: usize = 256;
-/// How long a notice stays listed. Must exceed the delay between a change's timestamp and its publication.
+/// How long a notice stays listed. Must exceed the delay between a change's timestamp and its
+/// publication.
 pub const KEPT_MS: i64 = 10_000;
 /// Allowed clock skew between nodes.
 const APART_MS: i64 = 2_000;
@@ -106,7 +109,8 @@ pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
     agents.chain(task.client_owner.map(Owner::User))
 }
 
-/// The events that notify `reader` of a change, in order. The agent that ended a task is not notified of that.
+/// The events that notify `reader` of a change, in order. The agent that ended a task is not
+/// notified of that.
 #[must_use]
 pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<AgentId>) -> Events {
     let hiring = |event| task.hiring.map(|_| (event, About::Hiring));
@@ -119,6 +123,7 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
         HiringStatus::Cancelled => (event::TASK_CANCELLED, event::HIRING_CANCELLED),
         _ => (event::TASK_FAILED, event::HIRING_FAILED),
     };
+
     let is_delayed = task.is_withheld()
         || task
             .queue
@@ -174,6 +179,7 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
         created_at: Timestamp,
         updated_at: Timestamp,
     }
+
     #[derive(Deserialize)]
     struct Hired {
         task_id: TaskId,
@@ -189,6 +195,7 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
         | event::HIRING_CANCELLED => true,
         _ => return None,
     };
+
     let (task, change) = match payload.parse().ok()? {
         // The task was reassigned and continues with another provider.
         Payload {
@@ -269,6 +276,7 @@ impl NoticeCursor {
                 self.until = self.until.max(at);
             }
         }
+
         let known_until = self.until.plus_ms(-APART_MS);
         while self
             .notices
@@ -322,6 +330,7 @@ impl NoticeCursor {
                 },
             ))
         });
+
         Self {
             until,
             notices: notices.collect(),
@@ -341,7 +350,8 @@ pub struct TaskNews {
     pub at: Timestamp,
     /// The agent that has ended the task, if one did.
     pub ended_by: Option<AgentId>,
-    /// The assignment time, if this change matters only to a provider that was notified of the assignment.
+    /// The assignment time, if this change matters only to a provider that was notified of the
+    /// assignment.
     pub given_at: Option<Timestamp>,
 }
 
@@ -361,7 +371,8 @@ impl TaskNews {
     pub fn events(&self, reader: Owner, task: &Task) -> Events {
         let is_provider = reader == Owner::Agent(task.provider);
         let is_so = match self.notice.change {
-            // Notify a provider only while the task is pending: another of its connections may have started it.
+            // Notify a provider only while the task is pending: another of its connections may have
+            // started it.
             Change::Given(at) => {
                 !is_provider || (task.status == TaskStatus::Pending && task.updated_at == at)
             }
@@ -381,6 +392,7 @@ impl TaskNews {
         let Change::Taken(at) = self.notice.change else {
             return task;
         };
+
         Task {
             status: TaskStatus::Pending,
             output: None,

@@ -1,5 +1,5 @@
-//! Requests that complete, fail or cancel a task. REST, channels and MCP name the same fields differently; each accepts
-//! all the names, so no field is silently dropped.
+//! Requests that complete, fail or cancel a task. REST, channels and MCP name the same fields
+//! differently; each accepts all the names, so no field is silently dropped.
 
 use serde::{Deserialize, Serialize};
 
@@ -87,6 +87,7 @@ impl Failure {
             #[serde(skip_serializing_if = "Option::is_none")]
             details: Option<Json>,
         }
+
         let Self {
             error,
             error_reason,
@@ -96,10 +97,12 @@ impl Failure {
             details,
             ..
         } = self;
+
         #[derive(Deserialize)]
         struct Untyped {
             message: String,
         }
+
         // An error without a type is the message if it is a string, otherwise the details.
         let (sentence, details) = match error {
             Some(error) if has_type(&error) => return Ending::failed(error),
@@ -112,6 +115,7 @@ impl Failure {
             },
             None => (None, details),
         };
+
         let said = error_reason.or(reason).or(message).map(|text| text.0);
         let kind = kind
             .as_ref()
@@ -172,6 +176,7 @@ impl HiringFailure {
         } else {
             (None, reason)
         };
+
         let kind = category
             .or(kind)
             .or_else(|| Some(LossyString(FailureReason::Other.as_str().into())));
@@ -231,6 +236,7 @@ impl Closing {
         if self.is_exhausted {
             return Ok(Act::GiveUp(ending.document));
         }
+
         let retry_in_ms = within("retry_in_ms", self.retry_in_ms, DELAY_MS)?;
         Ok(Act::Fail {
             error: ending.document,
@@ -300,6 +306,7 @@ mod tests {
             ("type".into(), "odd".into()),
             ("message".into(), long.clone().into()),
         ]);
+
         for error in [
             serde_json::json!({ "type": "odd", "message": long, "details": [long] }),
             many.into(),

@@ -1,5 +1,6 @@
-//! Fair ordering within a lane. Each client's tasks get consecutive positions starting at the front, so clients
-//! alternate and a single index gives the order. The store keeps a position in the column `work.turn`.
+//! Fair ordering within a lane. Each client's tasks get consecutive positions starting at the
+//! front, so clients alternate and a single index gives the order. The store keeps a position in
+//! the column `work.turn`.
 
 use super::record::Task;
 use super::record::terms::{Priority, QueueAudience};
@@ -32,7 +33,8 @@ impl Positions {
         self.lowest.unwrap_or_else(|| first(now))
     }
 
-    /// Takes the position of a new job: behind its party's others of the same or a more urgent priority.
+    /// Takes the position of a new job: behind its party's others of the same or a more urgent
+    /// priority.
     pub fn take(&mut self, priority: Priority, now: Timestamp) -> i64 {
         let own = self.highest[..=priority as usize]
             .iter()
@@ -73,7 +75,8 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
     owner_of_client(task.client, task.client_owner)
 }
 
-/// The key under which an open task is counted. What others send to an agent must not use up its owner's limit.
+/// The key under which an open task is counted. What others send to an agent must not use up its
+/// owner's limit.
 #[must_use]
 pub fn quota_key(task: &Task) -> [u8; 16] {
     let Some(trigger) = task.trigger() else {
@@ -94,9 +97,11 @@ pub fn owner_of_client(client: AgentId, owner: Option<UserId>) -> [u8; 16] {
     owner.map_or(*client.as_bytes(), |owner| *owner.as_bytes())
 }
 
-/// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no larger share.
+/// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no
+/// larger share.
 ///
-/// Scheduled tasks are a party apart from their end users, so that a chat does not wait for all digests of a morning.
+/// Scheduled tasks are a party apart from their end users, so that a chat does not wait for all
+/// digests of a morning.
 #[must_use]
 pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) -> [u8; 16] {
     let lane = audience.lane(&task.capability);
@@ -110,6 +115,7 @@ pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) ->
         (_, None, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
         (_, None, None) => id_of(&[&lane, task.client.as_bytes()]),
     };
+
     if is_scheduled {
         id_of(&[&party, b"schedule"])
     } else {

@@ -44,6 +44,7 @@ impl TypedSelection<'_> {
                 .map(|text| read_time(text, field, now))
                 .transpose()
         };
+
         Ok(Selection {
             tags,
             error_type: filled(self.error_type).map(Into::into),
@@ -66,12 +67,14 @@ fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestam
     ]
     .into_iter()
     .chain(with_plus);
+
     if let Some(time) = forms
         .into_iter()
         .find_map(|form| Timestamp::parse(&form).ok())
     {
         return Ok(time);
     }
+
     duration::parse_ms(text)
         .map(|ms| now.plus_ms(-ms.abs()))
         .map_err(|error| {
@@ -108,6 +111,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in ["yesterday", "12", "1 month", "01/03/2026"] {
             assert!(read_time(text, "at", now).is_err(), "{text}");
         }

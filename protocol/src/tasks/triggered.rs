@@ -1,8 +1,10 @@
 //! Builds the task that handles a message, an offer or a vote.
 //!
-//! The recipient is that task's client as well as its worker. The sender could otherwise read its output and answer its questions.
+//! The recipient is that task's client as well as its worker. The sender could otherwise read its
+//! output and answer its questions.
 //!
-//! The task is created in the transaction that stores the message, offer or vote. Each declared handler has its own lane.
+//! The task is created in the transaction that stores the message, offer or vote. Each declared
+//! handler has its own lane.
 
 use super::record::policy::{Given, Policy};
 use super::record::terms::{QueueAudience, QueueRecord};
@@ -41,6 +43,7 @@ impl TriggeredTask<'_> {
             }),
             ..Policy::default()
         };
+
         let request = TaskRequest {
             capability: self.handler.into(),
             input: Some(self.input),

@@ -11,6 +11,7 @@ pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result
     if agent != task.provider && !record.is_some_and(|record| record.workers.contains(&agent)) {
         return Err(ErrorCode::NotFound.into());
     }
+
     task.status.after(TaskAction::Emit)?;
     let newest = record.map_or(0, |record| record.attempt);
     if agent != task.provider
@@ -19,10 +20,12 @@ pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result
     {
         return Err(claim_lost(newest));
     }
+
     Ok(())
 }
 
-/// Checks that the agent is the provider of an open task. `refusal` builds the error for an agent that has never worked on it.
+/// Checks that the agent is the provider of an open task. `refusal` builds the error for an agent
+/// that has never worked on it.
 pub fn check_provider(
     task: &Task,
     agent: AgentId,
@@ -31,6 +34,7 @@ pub fn check_provider(
     if task.provider == agent {
         return task.status.after(TaskAction::Emit).map(drop);
     }
+
     Err(
         match task
             .queue

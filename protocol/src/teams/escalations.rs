@@ -48,6 +48,7 @@ impl Change {
         if let Some(details) = &request.details {
             check_size(details, "details", limits)?;
         }
+
         let body = Escalated {
             reason: &request.reason,
             severity: request.severity,
@@ -70,6 +71,7 @@ impl Change {
                     &json!({ "id": first.id, "inserted_at": first.at, "duplicate": true }),
                 ));
             }
+
             if keys.len() >= KEYS_MAX {
                 let message = format!(
                     "a team can use at most {KEYS_MAX} idempotency keys per day for escalations. \
@@ -77,6 +79,7 @@ impl Change {
                 );
                 return Err(Refusal::saying(ErrorCode::LimitReached, message));
             }
+
             keys.push(EscalationKey {
                 key,
                 fingerprint,
@@ -84,6 +87,7 @@ impl Change {
                 at: now,
             });
         }
+
         self.keep(
             id,
             EntryKind::Escalation,

@@ -1,5 +1,5 @@
-//! Teams of agents: membership, members' actions and votes. A pure function of record, command and time, which
-//! `actors/` runs and the store persists.
+//! Teams of agents: membership, members' actions and votes. A pure function of record, command and
+//! time, which `actors/` runs and the store persists.
 
 use crate::limit;
 use crate::limits::Limit;
@@ -166,9 +166,11 @@ impl Team {
                 members.push(*agent);
             }
         }
+
         if members.len() > limits.team_members_max {
             return Err(limit!(limits, team_members_max).refusal(ErrorCode::LimitReached));
         }
+
         Ok(Self {
             id,
             name,
@@ -227,6 +229,7 @@ impl Team {
             votes: Vec<VoteView<'a>>,
             created_at: Timestamp,
         }
+
         Json::of(&View {
             id: self.id,
             name: &self.name,
@@ -245,9 +248,11 @@ impl Team {
             told: Vec::new(),
             awaited_results: Vec::new(),
         };
+
         // Close expired votes first, so that they reject ballots even before the sweep runs.
         change.close_votes(now);
         let answer = change.apply(command, now, limits);
+
         // The command may have brought the last ballot, or removed the last member without one.
         change.close_votes(now);
         let has_changed =
@@ -300,6 +305,7 @@ impl Change {
         if self.team.members.len() >= limits.team_members_max {
             return Err(limit!(limits, team_members_max).refusal(ErrorCode::LimitReached));
         }
+
         self.team.members.push(agent);
         self.tell(
             TeamEvent::MemberAdded,
@@ -313,6 +319,7 @@ impl Change {
         if by != self.team.owner && by != agent {
             return Err(ErrorCode::Forbidden.into());
         }
+
         if agent == self.team.owner {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -320,9 +327,11 @@ impl Change {
                 "the team's owner cannot be removed",
             ));
         }
+
         if !self.team.has(agent) {
             return Err(ErrorCode::NotFound.into());
         }
+
         self.team.members.retain(|member| *member != agent);
         self.tell(
             TeamEvent::MemberRemoved,
@@ -378,6 +387,7 @@ impl Change {
             }
             Action::Cast(vote, choice) => return self.cast(by, *vote, choice),
         }
+
         Ok(Some(answer))
     }
 
@@ -398,6 +408,7 @@ impl Change {
             }
             .with("role", "owner"));
         }
+
         check_size(&request.decision, "decision", limits)?;
         let escalation = request.escalation_id;
         if self.team.resolved.contains(&escalation) {
@@ -408,9 +419,11 @@ impl Change {
                 message,
             ));
         }
+
         if self.team.resolved.len() >= RESOLVED_MAX {
             self.team.resolved.remove(0);
         }
+
         self.team.resolved.push(escalation);
         let said = ResolutionBody {
             escalation_id: escalation,
@@ -456,6 +469,7 @@ impl Change {
             #[serde(flatten)]
             content: &'a T,
         }
+
         let body = Json::of(&Body {
             id,
             from_agent_id: author,

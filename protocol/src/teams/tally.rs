@@ -65,6 +65,7 @@ impl Vote {
                 .filter(|(_, chosen)| *chosen == place)
                 .count()
         };
+
         let tally: Vec<Tallied<'_>> = self
             .options
             .iter()
@@ -82,6 +83,7 @@ impl Vote {
             (Some(option), None) => Some(option.option),
             _ => None,
         };
+
         VoteResult {
             vote: self.view(),
             tally,

@@ -27,6 +27,7 @@ pub fn of_entry(body: &Json) -> Vec<String> {
     let Ok(StoredKnowledge { topic, content }) = body.parse::<StoredKnowledge>() else {
         return Vec::new();
     };
+
     let mut terms = vec![as_a_whole(&topic)];
     let mut words = BTreeSet::new();
     add_words(&topic, &mut words);
@@ -35,6 +36,7 @@ pub fn of_entry(body: &Json) -> Vec<String> {
         // Parsing failed on an out-of-range number, so index the raw text.
         Err(_) => add_words(content.as_str(), &mut words),
     }
+
     terms.extend(words);
     terms
 }
@@ -52,7 +54,8 @@ pub fn asked(topic: Option<&str>, words: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-/// The term for a whole topic, with case and whitespace normalised. The `=` prefix distinguishes it from words.
+/// The term for a whole topic, with case and whitespace normalised. The `=` prefix distinguishes it
+/// from words.
 fn as_a_whole(topic: &str) -> String {
     let words: Vec<String> = topic.split_whitespace().map(str::to_lowercase).collect();
     let plain = words.join(" ").replace(char::is_control, "");
@@ -90,6 +93,7 @@ fn add_words(text: &str, words: &mut BTreeSet<String>) {
             .flat_map(char::to_lowercase)
             .take(CHARS_MAX)
             .collect();
+
         for word in single.chain(Some(joined).filter(|word| !word.is_empty())) {
             if words.len() >= OF_ENTRY_MAX {
                 return;
@@ -126,6 +130,7 @@ mod tests {
             "Deploy  notes",
             r#"{"how":["Run MIGRATE-first, über Nacht"],"port":4000,"ja":"世界地図"}"#,
         );
+
         for (topic, words) in [
             (Some("deploy notes"), None),
             (Some(" DEPLOY NOTES"), Some("migrate")),
@@ -137,6 +142,7 @@ mod tests {
         ] {
             assert!(finds(&known, topic, words), "{topic:?} {words:?}");
         }
+
         for (topic, words) in [
             (Some("deploy"), None),
             (None, Some("migrate never")),

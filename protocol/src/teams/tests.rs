@@ -41,6 +41,7 @@ impl World {
             at(0),
             &limits,
         );
+
         Self {
             team: team.unwrap(),
             limits,
@@ -63,6 +64,7 @@ impl World {
                     .map(|(told, body)| (told, body.parse().unwrap())),
             );
         }
+
         answer
             .map(|answer| answer.parse().unwrap())
             .map_err(|refusal| refusal.code)
@@ -105,11 +107,13 @@ impl World {
 fn what_is_kept_sorts_in_the_order_in_which_it_came() {
     let mut world = World::new();
     world.open_vote(1, 1, Some(60)).unwrap();
+
     // The ids that are wanted get smaller: the members' nodes do not have one clock.
     for (nth, wanted) in [200, 100, 50].into_iter().enumerate() {
         world.count = wanted;
         world.act(2, Action::Say(Json::of(&nth)), at(0)).unwrap();
     }
+
     world.ask(&Command::Due, at(60_000)).unwrap();
     assert_eq!(world.entries.len(), 4);
     assert!(
@@ -127,6 +131,7 @@ fn the_owner_says_who_belongs_to_it() {
         by: agent(by),
         agent: agent(n),
     };
+
     let remove = |by, n| Command::Remove {
         by: agent(by),
         agent: agent(n),
@@ -140,6 +145,7 @@ fn the_owner_says_who_belongs_to_it() {
         world.ask(&remove(1, 1), at(1)),
         Err(ErrorCode::InvalidPayload)
     );
+
     assert!(world.ask(&remove(3, 3), at(1)).is_ok(), "anybody may leave");
     assert_eq!(world.ask(&remove(1, 3), at(1)), Err(ErrorCode::NotFound));
     assert_eq!(world.team.members, [agent(1), agent(2), agent(4)]);
@@ -148,6 +154,7 @@ fn the_owner_says_who_belongs_to_it() {
         team_members_max: 1,
         ..Limits::default()
     };
+
     let id = TeamId::new(at(0), [9; 10]);
     assert!(Team::new(id, "Crew".into(), agent(1), &[agent(2)], at(0), &limits).is_err());
     assert!(Team::new(id, " ".into(), agent(1), &[], at(0), &limits).is_err());
@@ -161,6 +168,7 @@ fn members_say_things_and_nobody_else_does() {
         world.act(4, said.clone(), at(5)),
         Err(ErrorCode::Unauthorized)
     );
+
     let answer = world.act(2, said, at(5)).unwrap();
     assert_eq!(world.told[0].0, TeamEvent::Message);
     assert_eq!(world.told[0].1["content"]["text"], "hello");
@@ -171,6 +179,7 @@ fn members_say_things_and_nobody_else_does() {
         content: Json::of(&json!("v2")),
     };
     world.act(3, Action::AddKnowledge(known), at(6)).unwrap();
+
     let escalation = EscalationRequest {
         reason: "stuck".into(),
         severity: Severity::Critical,
@@ -179,6 +188,7 @@ fn members_say_things_and_nobody_else_does() {
     };
     world.act(2, Action::Escalate(escalation), at(7)).unwrap();
     assert_eq!(world.told[2].1["severity"], "critical");
+
     let kinds: Vec<_> = world
         .entries
         .iter()
@@ -192,6 +202,7 @@ fn members_say_things_and_nobody_else_does() {
             (EntryKind::Escalation, agent(2))
         ]
     );
+
     let large = Json::of(&"x".repeat(world.limits.team_entry_bytes_max));
     assert_eq!(
         world.act(2, Action::Say(large), at(8)),
@@ -216,6 +227,7 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         world.act(3, Action::Cast(vote_id(1), Choice::Place(3)), at(5)),
         Err(ErrorCode::InvalidPayload)
     );
+
     assert_eq!(world.cast(3, 2, "yes", 5), Err(ErrorCode::NotFound));
     let casts: Vec<_> = world
         .told
@@ -227,10 +239,12 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         3,
         "who changes their mind is not told of twice"
     );
+
     assert!(
         casts.iter().all(|(_, body)| body.get("option").is_none()),
         "what was chosen is nobody's business yet"
     );
+
     // The ballot of a member who has left still counts.
     world
         .ask(
@@ -241,9 +255,11 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
             at(6),
         )
         .unwrap();
+
     assert_eq!(world.ask(&Command::Due, at(59_999)).unwrap(), json!({}));
     assert_eq!(world.team.votes.len(), 1);
     assert_eq!(world.team.due_at(), Some(at(60_000)));
+
     // Too late, before the sweep has come: it is closed by that.
     assert_eq!(world.cast(2, 1, "no", 60_000), Err(ErrorCode::NotFound));
     let (told, result) = world.told.last().unwrap();
@@ -253,6 +269,7 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         result["tally"],
         json!([{ "option": "yes", "votes": 2 }, { "option": "no", "votes": 1 }, { "option": "later", "votes": 0 }])
     );
+
     assert_eq!(world.entries.last().unwrap().kind, EntryKind::Vote);
     assert!(world.team.votes.is_empty() && world.team.due_at().is_none());
     let version = world.team.version;
@@ -269,6 +286,7 @@ fn a_tie_and_an_empty_vote_have_no_winner() {
     world.cast(1, 1, "yes", 1).unwrap();
     world.cast(2, 1, "no", 1).unwrap();
     world.ask(&Command::Due, at(86_400_000)).unwrap();
+
     let closed: Vec<_> = world
         .told
         .iter()
@@ -299,6 +317,7 @@ fn a_vote_that_makes_no_sense_is_refused() {
         let refused = world.act(1, Action::OpenVote(vote_id(1), request), at(0));
         assert_eq!(refused, Err(ErrorCode::InvalidPayload));
     }
+
     assert!(world.team.votes.is_empty() && world.told.is_empty());
 }
 
@@ -316,12 +335,14 @@ fn a_members_key_opens_one_vote_until_a_day_after_its_end() {
         };
         world.act(by, Action::OpenVote(vote_id(n), request), at(ms))
     };
+
     let first = open(1, 1, "Ship it?", 0).unwrap();
     assert_eq!(open(1, 2, "Ship it?", 1), Ok(first.clone()));
     assert_eq!(
         open(1, 3, "Drop it?", 1),
         Err(ErrorCode::IdempotencyMismatch)
     );
+
     assert_eq!(
         open(2, 4, "Ship it?", 1).unwrap()["vote_id"],
         json!(vote_id(4))
@@ -331,6 +352,7 @@ fn a_members_key_opens_one_vote_until_a_day_after_its_end() {
         open(1, 6, "Ship it?", 86_401_000).unwrap()["vote_id"],
         json!(vote_id(6))
     );
+
     assert_eq!(
         world
             .told

@@ -14,7 +14,8 @@ use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::Limits;
 
-/// A vote that was opened with an idempotency key. The team keeps this until a day after the vote has closed.
+/// A vote that was opened with an idempotency key. The team keeps this until a day after the vote
+/// has closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteKey {
     key: u64,
@@ -38,6 +39,7 @@ impl VoteKey {
             closes_at,
             ..
         } = *self;
+
         let VoteRequest {
             question, options, ..
         } = request.clone();
@@ -77,6 +79,7 @@ impl Change {
         if !(2..=OPTIONS_MAX).contains(&request.options.len()) {
             return misfit("options", format!("must have 2 to {OPTIONS_MAX} items"));
         }
+
         for (place, option) in request.options.iter().enumerate() {
             check_text(option, "options", limit!(limits, name_chars_max))?;
             if request
@@ -88,10 +91,12 @@ impl Change {
                 return misfit("options", "must not contain duplicates".into());
             }
         }
+
         let period_s = request.period_s.unwrap_or(VOTE_PERIOD_S);
         if !(1..=VOTE_PERIOD_S_MAX).contains(&period_s) {
             return misfit("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
         }
+
         let key = request.key.as_ref().map(|key| key_hash(by, key));
         let fingerprint =
             short_hash(&[Json::of(&(&request.question, &request.options, period_s)).as_bytes()]);
@@ -113,6 +118,7 @@ impl Change {
             }
             return Ok(Some(first.reply(by, request)));
         }
+
         if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
             let message = format!(
                 "the vote was not created, because the team already has {KEYS_MAX} recent votes with a \
@@ -120,9 +126,11 @@ impl Change {
             );
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
+
         if self.team.votes.len() >= limits.team_open_votes_max {
             return Err(limit!(limits, team_open_votes_max).refusal(ErrorCode::LimitReached));
         }
+
         let vote = Vote {
             id,
             question: request.question.clone(),
@@ -134,6 +142,7 @@ impl Change {
             waiting_task: request.waiting_task_id,
             opener_abstains: request.opener_abstains,
         };
+
         let view = Json::of(&vote.view());
         self.told.push((TeamEvent::VoteOpened, view.clone()));
         let closes_at = vote.closes_at;
@@ -161,6 +170,7 @@ impl Change {
                 "there is no such vote, or it is closed",
             ));
         };
+
         let place = match choice {
             Choice::Place(place) => Some(*place),
             Choice::Words(words) => vote.options.iter().position(|option| option == words),
@@ -174,6 +184,7 @@ impl Change {
                     "must be one of the vote's options, or the zero-based index of an option",
                 )
             })?;
+
         let is_new = match vote.ballots.iter_mut().find(|(agent, _)| *agent == by) {
             Some(ballot) if ballot.1 == place => return Ok(None),
             Some(ballot) => {
@@ -185,6 +196,7 @@ impl Change {
                 true
             }
         };
+
         let ballots = vote.ballots.len();
         if is_new {
             self.tell(
@@ -192,6 +204,7 @@ impl Change {
                 &serde_json::json!({ "vote_id": id, "agent_id": by, "ballots": ballots }),
             );
         }
+
         Ok(Some(Json::of(
             &serde_json::json!({ "vote_id": id, "option": place }),
         )))
@@ -224,6 +237,7 @@ impl Change {
         {
             key.closes_at = key.closes_at.min(now);
         }
+
         self.told.push((TeamEvent::VoteClosed, body.clone()));
         self.awaited_results
             .extend(vote.waiting_task.map(|_| (vote.id, body.clone())));

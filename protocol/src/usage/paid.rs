@@ -1,7 +1,8 @@
 //! Decides whether budgets have room for prices.
 //!
-//! A price counts against the budget of its own task, and against those of all ancestors with the same owner. A task and its
-//! retries form a *family*, which has one sum. Each of them compares that sum with its own limit.
+//! A price counts against the budget of its own task, and against those of all ancestors with the
+//! same owner. A task and its retries form a *family*, which has one sum. Each of them compares
+//! that sum with its own limit.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -78,6 +79,7 @@ impl PaidBudgets {
             );
             self.sums.entry(family).or_default();
         }
+
         self.change(task, price_of(task) - task.refund().micros());
     }
 
@@ -93,7 +95,8 @@ impl PaidBudgets {
         }
     }
 
-    /// One of these tasks whose limit is exceeded. A budget that fails comes first, since no grant elsewhere could help.
+    /// One of these tasks whose limit is exceeded. A budget that fails comes first, since no grant
+    /// elsewhere could help.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
         let sum = |task: &Task| self.sums.get(&self.payers.get(&task.id)?.family).copied();

@@ -138,6 +138,7 @@ impl UsageReport {
         if task.provider == agent && !task.status.is_final() {
             return Ok(());
         }
+
         if task.provider != agent
             && !task
                 .queue
@@ -151,12 +152,14 @@ impl UsageReport {
             }
             .into());
         }
+
         if self.is_acquiring() {
             return Err(Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
                 task.status.as_str(),
             ));
         }
+
         Ok(())
     }
 
@@ -190,6 +193,7 @@ impl UsageReport {
                 task: task.id,
                 party,
             };
+
             // The rules come first, so that nobody is asked for a yes that could not help.
             let stop = match self.wait_for_rules(ticket, allowances, now) {
                 Some(wait @ Verdict::Wait(_)) => {
@@ -201,6 +205,7 @@ impl UsageReport {
                 return verdict;
             }
         }
+
         for (meter, micros) in self.amounts.iter().filter(|_| !is_known) {
             for metered in allowances
                 .iter_mut()
@@ -214,10 +219,12 @@ impl UsageReport {
                 });
                 metered.state.window.add(micros, at, cap.period, now);
             }
+
             if let Some(tree) = tree.as_mut().filter(|tree| tree.used.get(meter).is_some()) {
                 tree.used.add(meter.to_owned(), micros);
             }
         }
+
         let is_spent = allowances.iter().any(|metered| metered.state.is_spent(now));
         Verdict::Counted {
             is_spent: is_spent || tree.is_some_and(|tree| tree.is_spent()),
@@ -236,6 +243,7 @@ impl UsageReport {
             let (Metered { need, state }, Some(cap)) = (metered, metered.cap()) else {
                 continue;
             };
+
             // A budget that asks stops nothing before it is spent, since nobody would be asked.
             let wanted = self
                 .amounts
@@ -252,6 +260,7 @@ impl UsageReport {
                     Refusal::saying(ErrorCode::BudgetSpent, message).with("rule", need.name),
                 ));
             }
+
             if wanted > cap.max && cap.max > 0 {
                 let message = format!(
                     "the requested `{}` amount exceeds the total limit of the rule '{}'. Request less, or \
@@ -264,8 +273,10 @@ impl UsageReport {
                     message,
                 )));
             }
+
             longest = longest.max(opens_at.map(|at| (at.ms_since(now).max(1), place, wanted)));
         }
+
         let mut verdict = None;
         for (place, Metered { state, .. }) in allowances.iter_mut().enumerate() {
             match longest.filter(|(_, blocking, _)| *blocking == place) {
@@ -289,6 +300,7 @@ impl UsageReport {
                 None => state.line.leave(&mut state.ticket_owners, ticket, now),
             }
         }
+
         verdict
     }
 }

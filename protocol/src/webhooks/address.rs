@@ -1,9 +1,11 @@
-//! SSRF protection: a webhook must not reach the node's own services, its private network or cloud metadata.
+//! SSRF protection: a webhook must not reach the node's own services, its private network or cloud
+//! metadata.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Whether an address is publicly routable. IPv6 forms that embed an IPv4 address (mapped, compatible, NAT64, 6to4,
-/// Teredo) never count as public: they are not needed, and they hide the real destination.
+/// Whether an address is publicly routable. IPv6 forms that embed an IPv4 address (mapped,
+/// compatible, NAT64, 6to4, Teredo) never count as public: they are not needed, and they hide the
+/// real destination.
 #[must_use]
 pub fn is_public(address: IpAddr) -> bool {
     match address {
@@ -12,7 +14,8 @@ pub fn is_public(address: IpAddr) -> bool {
     }
 }
 
-/// Networks that are not public (IANA's registry of special-purpose addresses), as network and length.
+/// Networks that are not public (IANA's registry of special-purpose addresses), as network and
+/// length.
 const NOT_PUBLIC_V4: &[([u8; 4], u32)] = &[
     ([0, 0, 0, 0], 8),
     ([10, 0, 0, 0], 8),
@@ -40,8 +43,8 @@ fn is_public_v4(address: Ipv4Addr) -> bool {
 
 fn is_public_v6(address: Ipv6Addr) -> bool {
     let [first, second, ..] = address.segments();
-    // All of global unicast is in 2000::/3; outside of it are loopback, mapped, NAT64, unique and link local,
-    // multicast.
+    // All of global unicast is in 2000::/3; outside of it are loopback, mapped, NAT64, unique and
+    // link local, multicast.
     let is_unicast = first >> 13 == 0b001;
     let is_special = match first {
         // Protocol assignments (Teredo, ORCHID, benchmarks), and documentation.
@@ -87,6 +90,7 @@ mod tests {
         ] {
             assert!(is_public(public.parse().unwrap()), "{public}");
         }
+
         for private in [
             "0.0.0.0",
             "0.1.2.3",
@@ -133,6 +137,7 @@ mod tests {
         ] {
             assert!(!is_public(private.parse().unwrap()), "{private}");
         }
+
         assert!(
             is_port_allowed(443)
                 && is_port_allowed(8080)

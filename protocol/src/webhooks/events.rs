@@ -1,10 +1,12 @@
 //! Webhook events: changes of tasks and agents, money movements, disputes and dead letters.
 //!
-//! `task.claimed` accompanies `task.in_progress`, because starting a task claims it. `task.disputed` accompanies
-//! `payment.disputed`: only payment channels are disputed, but some receivers know only the first name.
+//! `task.claimed` accompanies `task.in_progress`, because starting a task claims it.
+//! `task.disputed` accompanies `payment.disputed`: only payment channels are disputed, but some
+//! receivers know only the first name.
 //!
-//! `payment.confirmed` carries the gross amount and the fee, and goes to payer, payee and their owners. Credits and
-//! debits go to the account's holder, `message.dead_letter` to sender and recipient.
+//! `payment.confirmed` carries the gross amount and the fee, and goes to payer, payee and their
+//! owners. Credits and debits go to the account's holder, `message.dead_letter` to sender and
+//! recipient.
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -56,6 +58,7 @@ impl WebhookEvent {
         let Some(task) = job.task() else {
             return Vec::new();
         };
+
         let shows_claims = job.work.policy.shows_claims();
         let kinds = |effect: &Effect| match effect {
             Effect::Claimed(_)
@@ -75,17 +78,20 @@ impl WebhookEvent {
             Effect::DeadLetter => vec![EventKind::TaskDeadLetter],
             _ => Vec::new(),
         };
+
         let mut events = job
             .as_created
             .as_deref()
             .map(|created| Self::of_task(created, true))
             .unwrap_or_default();
+
         // A provider hears of a task only once it may work on the task.
         if job.as_created.as_deref().is_some_and(Task::is_withheld) {
             events
                 .iter_mut()
                 .for_each(|event| event.agents.retain(|agent| *agent != task.provider));
         }
+
         let is_offered = |effect: &Effect| {
             matches!(effect, Effect::Woken | Effect::Admitted)
                 || *effect == Effect::Due && task.turn_of().is_some()
@@ -98,12 +104,14 @@ impl WebhookEvent {
                 ..event
             }));
         }
+
         if !job.effects.is_empty() {
             events.extend(Self::of_kinds(
                 task,
                 job.effects.iter().flat_map(kinds).collect(),
             ));
         }
+
         events
     }
 
@@ -117,7 +125,8 @@ impl WebhookEvent {
         })
     }
 
-    /// The event that tells a root's client of a descendant's question. An open root shows the question and has its own event.
+    /// The event that tells a root's client of a descendant's question. An open root shows the
+    /// question and has its own event.
     #[must_use]
     pub fn of_background_question(job: &Job, root: &Task) -> Option<Self> {
         let task = job
@@ -146,12 +155,15 @@ impl WebhookEvent {
             data: data.clone(),
             at: task.updated_at,
         };
+
         let data = task_data(task.view());
         if task.max_price.is_none() {
             let both = |event| happening(event, vec![task.client, task.provider], &data);
             return kinds.into_iter().map(both).collect();
         }
-        // The client's fuller view comes first, because a webhook that covers both parties gets only one.
+
+        // The client's fuller view comes first, because a webhook that covers both parties gets
+        // only one.
         let clients = task_data(task.client_view());
         let each = |event| {
             [
@@ -162,12 +174,14 @@ impl WebhookEvent {
         kinds.into_iter().flat_map(each).collect()
     }
 
-    /// A reassignment: cancelled for the old provider and created for the new one, as on their sockets.
+    /// A reassignment: cancelled for the old provider and created for the new one, as on their
+    /// sockets.
     #[must_use]
     pub fn of_reassignment(task: &Task, before: AgentId) -> Vec<Self> {
         if before == task.provider {
             return Vec::new();
         }
+
         let data = task_data(task.view());
         let happening = |event, agent| Self {
             event,
@@ -220,9 +234,11 @@ impl WebhookEvent {
             }),
             at,
         };
+
         if task.max_price.is_none() {
             return vec![happening(vec![task.client, task.provider], task.view())];
         }
+
         vec![
             happening(vec![task.client], task.client_view()),
             happening(vec![task.provider], task.view()),
@@ -245,13 +261,15 @@ impl WebhookEvent {
         }
     }
 
-    /// Whether entries of this kind can produce an event. If not, the caller can skip the webhook lookup.
+    /// Whether entries of this kind can produce an event. If not, the caller can skip the webhook
+    /// lookup.
     #[must_use]
     pub const fn tells_of(kind: EntryKind) -> bool {
         kind.may_pay() || matches!(kind, EntryKind::Credit | EntryKind::Debit)
     }
 
-    /// The event for a ledger entry: for payer and payee, or for the holder of an account that the operator changed.
+    /// The event for a ledger entry: for payer and payee, or for the holder of an account that the
+    /// operator changed.
     #[must_use]
     pub fn of_entry(entry: &Entry) -> Option<Self> {
         let (event, agents, users, payment) = match entry.kind {
@@ -265,6 +283,7 @@ impl WebhookEvent {
                             Account::User(user) => Some((None, Some(user), posting.delta)),
                             _ => None,
                         })?;
+
                 let event = match entry.kind {
                     EntryKind::Credit => EventKind::PaymentDeposited,
                     _ => EventKind::WithdrawalProcessed,
@@ -275,6 +294,7 @@ impl WebhookEvent {
                     user_id: user,
                     ..PaymentData::new(entry, amount)
                 };
+
                 (
                     event,
                     agent.into_iter().collect(),
@@ -298,6 +318,7 @@ impl WebhookEvent {
                 )
             }
         };
+
         let data = Json::of(&serde_json::json!({ "payment": payment }));
         Some(Self {
             event,
@@ -309,7 +330,8 @@ impl WebhookEvent {
         })
     }
 
-    /// The events for a payment channel change: none unless it is now disputed. Any further change ends that state.
+    /// The events for a payment channel change: none unless it is now disputed. Any further change
+    /// ends that state.
     #[must_use]
     pub fn of_channel(channel: &Channel) -> Vec<Self> {
         let Some(dispute) = channel
@@ -319,6 +341,7 @@ impl WebhookEvent {
         else {
             return Vec::new();
         };
+
         // Omit the evidence, which may be large. The parties can read it from the channel.
         let data = Json::of(&serde_json::json!({
             "channel": {
@@ -327,6 +350,7 @@ impl WebhookEvent {
             },
             "dispute": { "agent_id": dispute.agent_id, "reason": dispute.reason, "at": dispute.at },
         }));
+
         let happening = |event| Self {
             event,
             subject: *channel.id.as_bytes(),
@@ -350,6 +374,7 @@ impl WebhookEvent {
                 "delivery_guarantee": message.guarantee, "inserted_at": message.inserted_at,
             },
         });
+
         Self {
             event: EventKind::MessageDeadLetter,
             subject: *message.id.as_bytes(),
@@ -413,7 +438,8 @@ impl<'a> PaymentData<'a> {
     }
 }
 
-/// The payload of a `task.cancelled` event whose task is being erased. It keeps its shape, but only the ids, times and status.
+/// The payload of a `task.cancelled` event whose task is being erased. It keeps its shape, but only
+/// the ids, times and status.
 #[must_use]
 pub fn without_content(data: &Json) -> Json {
     const KEPT: [&str; 12] = [
@@ -430,12 +456,14 @@ pub fn without_content(data: &Json) -> Json {
         "updated_at",
         "completed_at",
     ];
+
     let data: serde_json::Value = data.parse().unwrap_or_default();
     let fields = data
         .get("task")
         .and_then(serde_json::Value::as_object)
         .into_iter()
         .flatten();
+
     let blank = |(name, value): (&String, &serde_json::Value)| {
         (
             name.clone(),

@@ -1,8 +1,8 @@
-//! Webhooks: subscribable events, payloads, the retry schedule and permitted addresses. Pure: time and randomness are
-//! arguments.
+//! Webhooks: subscribable events, payloads, the retry schedule and permitted addresses. Pure: time
+//! and randomness are arguments.
 //!
-//! A delivery is retried for `webhooks.keep_trying_ms`, with a last attempt at the end of that period. The limit on
-//! attempts is a backstop: by default it is higher than the schedule reaches.
+//! A delivery is retried for `webhooks.keep_trying_ms`, with a last attempt at the end of that
+//! period. The limit on attempts is a backstop: by default it is higher than the schedule reaches.
 
 pub mod address;
 mod events;
@@ -36,11 +36,11 @@ text_forms! {
         TaskFailed = "task.failed",
         /// A task's client has cancelled the task.
         TaskCancelled = "task.cancelled",
-        /// A payment channel is disputed: told with `payment.disputed`, for receivers that know the public API's names
-        /// alone.
+        /// A payment channel is disputed: told with `payment.disputed`, for receivers that know the
+        /// public API's names alone.
         TaskDisputed = "task.disputed",
-        /// One agent has paid another: an escrow was released, a transfer executed, or a payment channel paid out otherwise
-        /// than it stood.
+        /// One agent has paid another: an escrow was released, a transfer executed, or a payment
+        /// channel paid out otherwise than it stood.
         PaymentConfirmed = "payment.confirmed",
         /// The operator put money into an account.
         PaymentDeposited = "payment.deposited",
@@ -95,6 +95,7 @@ impl Events {
         if names.is_empty() {
             return Ok(Self(u32::MAX));
         }
+
         let mut bits = 0;
         for name in names {
             let known = EventKind::parse(name)
@@ -110,6 +111,7 @@ impl Events {
                 })?;
             bits |= known.bit();
         }
+
         Ok(Self(bits))
     }
 
@@ -138,7 +140,8 @@ pub struct Webhook {
     pub id: WebhookId,
     /// The webhook receives the events that concern this owner.
     pub owner: Owner,
-    /// The credential that created it, with which it ends. `None` for webhooks that predate this field.
+    /// The credential that created it, with which it ends. `None` for webhooks that predate this
+    /// field.
     pub made_by: Option<CredentialId>,
     /// When the credential that made the webhook expires.
     pub ends_at: Option<Timestamp>,
@@ -162,8 +165,8 @@ impl std::fmt::Debug for Webhook {
     }
 }
 
-/// Partitions of a webhook's queue, by the uniformly distributed first byte of the delivery id. Enqueueing counts one
-/// partition instead of the whole queue.
+/// Partitions of a webhook's queue, by the uniformly distributed first byte of the delivery id.
+/// Enqueueing counts one partition instead of the whole queue.
 const PARTS: usize = 256;
 /// Pending deliveries per partition; further events are dropped.
 pub const PART_MAX: usize = 64;
@@ -188,8 +191,8 @@ pub fn part_of(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
     (first, last)
 }
 
-/// The stored due time of a first attempt. It sorts before all retries, so a receiver that rejects one kind of event
-/// still gets the others promptly.
+/// The stored due time of a first attempt. It sorts before all retries, so a receiver that rejects
+/// one kind of event still gets the others promptly.
 #[must_use]
 pub fn first_due(created_at: Timestamp) -> i64 {
     created_at.unix_ms().saturating_sub(1 << 52)
@@ -218,6 +221,7 @@ impl Delivery {
             created_at: Timestamp,
             data: &'a Json,
         }
+
         Json::of(&Body {
             id: self.id,
             event: &self.event,
@@ -235,22 +239,25 @@ pub struct WebhookSettings {
     pub allow_private: Vec<String>,
     /// The timeout for one delivery attempt.
     pub timeout_ms: u64,
-    /// The delay before the first retry. The delay doubles with each retry, and varies randomly by up to 25%.
+    /// The delay before the first retry. The delay doubles with each retry, and varies randomly by
+    /// up to 25%.
     pub retry_base_ms: u64,
     /// The maximum delay between retries.
     pub retry_max_ms: u64,
-    /// The maximum number of times that the node tries to deliver one event. The node also gives up after
-    /// `webhooks.keep_trying_ms`. With the default settings, that time limit is reached first.
+    /// The maximum number of times that the node tries to deliver one event. The node also gives up
+    /// after `webhooks.keep_trying_ms`. With the default settings, that time limit is reached
+    /// first.
     pub attempts_max: u32,
-    /// How long the node keeps retrying a delivery. The last attempt is made at the end of this period.
+    /// How long the node keeps retrying a delivery. The last attempt is made at the end of this
+    /// period.
     pub keep_trying_ms: i64,
     /// If all deliveries to a webhook fail for this long, the webhook is disabled.
     pub disable_after_ms: i64,
     /// How often the node checks for deliveries that are due.
     pub poll_ms: u64,
-    /// The maximum number of webhook requests that one node sends at once. Each user is limited to a quarter of this
-    /// number. In a cluster, a user's requests on all nodes count towards that quarter. Each webhook receives one
-    /// request at a time.
+    /// The maximum number of webhook requests that one node sends at once. Each user is limited to
+    /// a quarter of this number. In a cluster, a user's requests on all nodes count towards that
+    /// quarter. Each webhook receives one request at a time.
     pub in_flight_max: usize,
 }
 
@@ -311,8 +318,9 @@ impl Next {
     }
 }
 
-/// Returns the delivery's next state, since when its webhook has been failing, and whether to disable the webhook.
-/// `wait_ms` is the receiver's requested delay, honoured up to the maximum backoff. `chance` supplies the jitter.
+/// Returns the delivery's next state, since when its webhook has been failing, and whether to
+/// disable the webhook. `wait_ms` is the receiver's requested delay, honoured up to the maximum
+/// backoff. `chance` supplies the jitter.
 #[must_use]
 pub fn after_attempt(
     settings: &WebhookSettings,
@@ -326,6 +334,7 @@ pub fn after_attempt(
     if attempted.arrived() {
         return (Next::Delivered, None, false);
     }
+
     let since = webhook.failing_since.unwrap_or(attempted.at);
     let disabled = now.ms_since(since) >= settings.disable_after_ms;
     let attempts = delivery.attempts.saturating_add(1);

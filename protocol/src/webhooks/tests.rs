@@ -66,6 +66,7 @@ fn events_have_names_and_unknown_ones_are_refused() {
         EventKind::ALL.len() - 1,
         "but for the test"
     );
+
     let some = Events::of(&["task.created".into(), "task.failed".into()]).unwrap();
     assert_eq!(some.names(), ["task.created", "task.failed"]);
     assert_eq!(Events::from_bits(some.bits()), some);
@@ -92,6 +93,7 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
         events(TaskStatus::Failed, true),
         ["task.created", "task.failed"]
     );
+
     assert_eq!(
         events(TaskStatus::InProgress, false),
         ["task.claimed", "task.in_progress"]
@@ -103,6 +105,7 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
         let [happening] = &WebhookEvent::of_task(&done, false)[..] else {
             panic!("one")
         };
+
         let data: serde_json::Value = happening.data.parse().unwrap();
         assert_eq!(data["output_omitted"], is_omitted);
         assert_eq!(data["task"]["output"].is_null(), is_omitted);
@@ -116,6 +119,7 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
         let other = WebhookId::new(at(0), [2; 10]);
         assert_ne!(happening.delivery(webhook().id), happening.delivery(other));
     }
+
     let body = delivery(0).body();
     let expected = r#"{"id":"07070707-0707-0707-0707-070707070707","event":"task.created","created_at":"2023-11-14T22:13:20.000Z","data":{"n":1}}"#;
     assert_eq!(body.as_str(), expected);
@@ -138,6 +142,7 @@ fn events_keep_their_bits() {
             ("payment.disputed", 13)
         ]
     );
+
     assert_eq!(
         bits[14..],
         [
@@ -168,6 +173,7 @@ fn money_is_told_to_whose_it_is() {
             data["payment"].clone(),
         ))
     };
+
     let credit = ledger::credit(
         Account::Agent(client),
         amount("2"),
@@ -180,6 +186,7 @@ fn money_is_told_to_whose_it_is() {
         (event, agents, users),
         ("payment.deposited", vec![client], vec![])
     );
+
     assert_eq!(
         (&payment["amount"], &payment["reference"]),
         (&"2".into(), &"bill".into())
@@ -191,6 +198,7 @@ fn money_is_told_to_whose_it_is() {
         (event, agents, users),
         ("withdrawal.processed", vec![], vec![user])
     );
+
     assert_eq!(payment["amount"], "3", "not below nothing");
     let payment = crate::tasks::record::payment::Payment {
         price: Some(amount("4")),
@@ -198,6 +206,7 @@ fn money_is_told_to_whose_it_is() {
         escrow: crate::tasks::record::payment::Escrow::Held,
         ..crate::tasks::record::payment::Payment::default()
     };
+
     let held = Task {
         payment,
         ..task(TaskStatus::InProgress, None)
@@ -208,6 +217,7 @@ fn money_is_told_to_whose_it_is() {
         (event, agents),
         ("payment.confirmed", vec![client, provider])
     );
+
     assert_eq!(
         (&payment["amount"], &payment["fee"]),
         (&"4".into(), &"1".into())
@@ -240,6 +250,7 @@ fn pauses_double_to_a_bound_and_an_end() {
             Next::Dead => None,
         }
     };
+
     assert_eq!((pause(0, 0), pause(0, 255)), (Some(750), Some(1_250)));
     assert_eq!((pause(1, 0), pause(3, 0)), (Some(1_500), Some(6_000)));
     assert_eq!(pause(10, 0), Some(768_000));
@@ -249,6 +260,7 @@ fn pauses_double_to_a_bound_and_an_end() {
         attempts_max: 100,
         ..settings.clone()
     };
+
     let late = |created: i64, attempts| {
         let delivery = Delivery {
             created_at: at(created),
@@ -265,6 +277,7 @@ fn pauses_double_to_a_bound_and_an_end() {
         )
         .0
     };
+
     assert_eq!(
         late(0, 50),
         Next::Retry(at(2_700_000)),
@@ -273,7 +286,8 @@ fn pauses_double_to_a_bound_and_an_end() {
     assert_eq!(late(-86_400_000, 1), Next::Dead);
 }
 
-/// A receiver that says when to come back is not called before, nor later than the longest pause allows.
+/// A receiver that says when to come back is not called before, nor later than the longest pause
+/// allows.
 #[test]
 fn a_receiver_says_when_it_is_tried_again() {
     let settings = WebhookSettings::default();
@@ -294,6 +308,7 @@ fn a_receiver_says_when_it_is_tried_again() {
             other => panic!("{other:?}"),
         }
     };
+
     assert_eq!(
         (pause(0, 60_000), pause(0, 0), pause(3, 1_000)),
         (60_000, 750, 6_000)
@@ -309,6 +324,7 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
     for chance in [0, 100, 255] {
         let mut tried = delivery(0);
         let mut now = at(0);
+
         // Each attempt takes as long as it may.
         let took_ms = i64::try_from(settings.timeout_ms).unwrap();
         let mut attempts = vec![0];
@@ -329,9 +345,11 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
                 Next::Delivered => panic!("it did not arrive"),
                 Next::Dead => break,
             }
+
             tried.attempts += 1;
             attempts.push(now.ms_since(at(0)));
         }
+
         assert_eq!(
             attempts.last(),
             Some(&settings.keep_trying_ms),
@@ -342,6 +360,7 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
             "{}",
             attempts.len()
         );
+
         assert!(
             attempts
                 .windows(2)
@@ -374,6 +393,7 @@ fn a_task_that_is_given_to_another_is_told_to_both() {
             ("task.created", vec![given.provider], vec![])
         ]
     );
+
     assert!(
         WebhookEvent::of_reassignment(&given, given.provider).is_empty(),
         "it stays where it is"
@@ -392,6 +412,7 @@ fn arriving_is_2xx_and_who_fails_for_days_is_disabled() {
     ] {
         assert_eq!(answered(status).arrived(), arrives, "{status:?}");
     }
+
     let failing = |since: Option<i64>| {
         let webhook = Webhook {
             failing_since: since.map(at),
@@ -407,6 +428,7 @@ fn arriving_is_2xx_and_who_fails_for_days_is_disabled() {
             0,
         )
     };
+
     let (next, since, disabled) = failing(None);
     assert_eq!((since, disabled), (Some(at(10)), false));
     assert!(matches!(next, Next::Retry(_)));
@@ -414,6 +436,7 @@ fn arriving_is_2xx_and_who_fails_for_days_is_disabled() {
         failing(Some(-3 * 86_400_000)),
         (Next::Dead, Some(at(-3 * 86_400_000)), true)
     );
+
     let webhook = Webhook {
         failing_since: Some(at(-1)),
         ..webhook()

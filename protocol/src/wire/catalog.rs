@@ -1,5 +1,5 @@
-//! The one table of sockets, topics and events. `docs/asyncapi.json` is generated from it, and a test compares it with
-//! the names the code uses.
+//! The one table of sockets, topics and events. `docs/asyncapi.json` is generated from it, and a
+//! test compares it with the names the code uses.
 
 mod dealings;
 mod figures;

@@ -1,4 +1,5 @@
-//! Server-sent events (`text/event-stream`): their encoding, and the cursors that readers resume from.
+//! Server-sent events (`text/event-stream`): their encoding, and the cursors that readers resume
+//! from.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -49,14 +50,15 @@ pub fn write_chunk(out: &mut Vec<u8>, seq: u64, name: &str, data: &[u8]) {
     write_event(out, None, name, data);
 }
 
-/// Writes an event of a stream that has continued after a restore. Its `id` also names the stream's generation.
+/// Writes an event of a stream that has continued after a restore. Its `id` also names the stream's
+/// generation.
 pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &str, data: &[u8]) {
     out.extend_from_slice(format!("id: {seq}@{generation}\n").as_bytes());
     write_event(out, None, name, data);
 }
 
-/// Writes an event, optionally with a resume cursor as its id. `data` is JSON without raw line breaks, so it fits one
-/// `data` line.
+/// Writes an event, optionally with a resume cursor as its id. `data` is JSON without raw line
+/// breaks, so it fits one `data` line.
 pub fn write_event(out: &mut Vec<u8>, place: Option<Place>, name: &str, data: &[u8]) {
     out.reserve(data.len() + name.len() + 64);
     if let Some(place) = place {
@@ -81,8 +83,8 @@ pub fn write_retry(out: &mut Vec<u8>, wait_ms: u64) {
     out.extend_from_slice(format!("retry: {wait_ms}\n").as_bytes());
 }
 
-/// Escapes U+0085, U+2028 and U+2029, which Python's `splitlines` treats as line ends. In JSON they occur only in
-/// strings, so the value is unchanged; JSON already escapes all other line ends.
+/// Escapes U+0085, U+2028 and U+2029, which Python's `splitlines` treats as line ends. In JSON they
+/// occur only in strings, so the value is unchanged; JSON already escapes all other line ends.
 #[must_use]
 pub fn one_line(json: &[u8]) -> Cow<'_, [u8]> {
     let mut out = Vec::new();
@@ -98,9 +100,11 @@ pub fn one_line(json: &[u8]) -> Cow<'_, [u8]> {
         out.extend_from_slice(escaped);
         done = at + length;
     }
+
     if done == 0 {
         return Cow::Borrowed(json);
     }
+
     out.extend_from_slice(&json[done..]);
     Cow::Owned(out)
 }
@@ -119,6 +123,7 @@ mod tests {
         ] {
             assert_eq!(Place::read(&place.to_string()), Some(place));
         }
+
         assert_eq!(Place::read(" \"17\" "), Some(Place::After(17)));
         for none in [
             "",
@@ -143,6 +148,7 @@ mod tests {
         let mut out = Vec::new();
         write_event(&mut out, Some(Place::After(3)), "e", json.as_bytes());
         let out = String::from_utf8(out).unwrap();
+
         // Where `str.splitlines` of Python ends a line.
         let ends = [
             '\n', '\r', '\x0B', '\x0C', '\x1C', '\x1D', '\x1E', '\u{85}', '\u{2028}', '\u{2029}',
@@ -150,6 +156,7 @@ mod tests {
         let lines: Vec<&str> = out.split(ends).collect();
         assert_eq!(lines.len(), 5, "id, event, data, and two line ends");
         assert_eq!((lines[0], lines[1]), ("id:3", "event: e"));
+
         let data: String = serde_json::from_str(lines[2].strip_prefix("data: ").unwrap()).unwrap();
         assert_eq!(data, text);
         assert!(matches!(

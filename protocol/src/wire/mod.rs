@@ -1,4 +1,5 @@
-//! Client wire formats (WebSocket frames, Phoenix messages, server-sent events), and the topics and events they carry.
+//! Client wire formats (WebSocket frames, Phoenix messages, server-sent events), and the topics and
+//! events they carry.
 
 pub mod catalog;
 pub mod event_stream;

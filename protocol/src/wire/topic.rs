@@ -33,7 +33,8 @@ impl Mount {
     }
 }
 
-/// A topic on a mount. An inner `None` means a known prefix with an invalid id, which nobody may join.
+/// A topic on a mount. An inner `None` means a known prefix with an invalid id, which nobody may
+/// join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Topic {
     /// `agent:<id>`: an agent's own events, and its presence.
@@ -93,7 +94,8 @@ impl AnalyticsScope {
 /// The presence topic for online agents.
 pub const DISCOVERY: &str = "agents:discovery";
 
-/// Internal topic that replicates the presence of unpublished agents to all nodes. Clients cannot join it.
+/// Internal topic that replicates the presence of unpublished agents to all nodes. Clients cannot
+/// join it.
 pub const UNPUBLISHED: &str = "agents:unpublished";
 
 impl Topic {
@@ -103,6 +105,7 @@ impl Topic {
         if name == DISCOVERY {
             return (mount == Mount::Main).then_some(Self::Discovery);
         }
+
         let (sort, id) = name.split_once(':')?;
         match (mount, sort) {
             (Mount::Agent, "agent") => Some(Self::Agent(id.parse().ok())),
@@ -139,7 +142,8 @@ impl Topic {
 /// Separates a topic from its subtopic. Never occurs in a topic that clients can join.
 const PART: char = '#';
 
-/// An internal subtopic, for events that only some subscribers need. Clients see the parent topic's name.
+/// An internal subtopic, for events that only some subscribers need. Clients see the parent topic's
+/// name.
 #[must_use]
 pub fn part(topic: &str, name: &str) -> String {
     format!("{topic}{PART}{name}")
@@ -371,13 +375,16 @@ mod tests {
             Topic::parse(Mount::Agent, &name),
             Some(Topic::Agent(Some(agent)))
         );
+
         assert_eq!(
             Topic::parse(Mount::Agent, "agent:nobody"),
             Some(Topic::Agent(None))
         );
+
         for mount in [Mount::Hirer, Mount::Main, Mount::User] {
             assert_eq!(Topic::parse(mount, &name), None);
         }
+
         assert_eq!(Topic::parse(Mount::Main, DISCOVERY), Some(Topic::Discovery));
         assert_eq!(Topic::parse(Mount::Agent, DISCOVERY), None);
         let name = messages_topic(agent);
@@ -391,12 +398,14 @@ mod tests {
                 Some(Topic::Messages(None))
             );
         }
+
         assert!(
             [Mount::Agent, Mount::Hirer]
                 .iter()
                 .all(|mount| Topic::parse(*mount, &name).is_none())
         );
         assert_eq!(Topic::parse(Mount::User, DISCOVERY), None);
+
         for name in [
             "task_channel:1",
             "analytics:",
@@ -407,6 +416,7 @@ mod tests {
         ] {
             assert_eq!(Topic::parse(Mount::Main, name), None, "{name}");
         }
+
         for scope in [
             AnalyticsScope::Global,
             AnalyticsScope::Agent(Some(agent)),
@@ -419,6 +429,7 @@ mod tests {
             );
             assert_eq!(Topic::parse(Mount::Agent, &name), None);
         }
+
         assert_eq!(
             Topic::parse(Mount::Main, "analytics:agent:x"),
             Some(Topic::Analytics(AnalyticsScope::Agent(None)))
@@ -429,6 +440,7 @@ mod tests {
             Topic::parse(Mount::Main, &name),
             Some(Topic::Payment(Some(channel)))
         );
+
         assert_eq!(Topic::parse(Mount::Agent, &name), None);
         let side = part(&name, &agent.to_string());
         assert_eq!(
@@ -436,18 +448,21 @@ mod tests {
             Some(Topic::Payment(None)),
             "nobody joins a side"
         );
+
         assert_eq!(
             Topic::parse(Mount::Hirer, "task_stream:"),
             Some(Topic::TaskStream(None))
         );
         assert_eq!(Topic::parse(Mount::Main, "task:1"), Some(Topic::Task(None)));
         assert_eq!(Topic::parse(Mount::Agent, "task:1"), None);
+
         let id = NegotiationId::new(Timestamp::from_unix_ms(1), [0; 10]);
         let name = negotiation_topic(id);
         assert_eq!(
             Topic::parse(Mount::Main, &name),
             Some(Topic::Negotiation(Some(id)))
         );
+
         assert_eq!(Topic::parse(Mount::Agent, &name), None);
         assert_eq!(
             Topic::parse(Mount::Main, "negotiation:1"),
@@ -463,6 +478,7 @@ mod tests {
             (without_part(&client), without_part(&name)),
             (&*name, &*name)
         );
+
         assert_eq!(
             Topic::parse(Mount::Main, &client),
             Some(Topic::Negotiation(None))

@@ -78,6 +78,7 @@ mod tests {
             assert_eq!(Amount::parse("it", text), Ok(Amount(micros)));
             assert_eq!(Amount(micros).to_string(), shown);
         }
+
         for text in [
             "",
             "-1",

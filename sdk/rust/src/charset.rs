@@ -1,11 +1,12 @@
-//! Decodes text as people save it: by its byte order mark, then its declared charset, then as UTF-8, and then as
-//! Windows-1252.
+//! Decodes text as people save it: by its byte order mark, then its declared charset, then as
+//! UTF-8, and then as Windows-1252.
 
 use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 
-/// The encoding that a media type names. ASCII is ignored, because many programs declare it for any content.
+/// The encoding that a media type names. ASCII is ignored, because many programs declare it for any
+/// content.
 pub fn declared(media_type: &str) -> Option<&'static Encoding> {
     let media_type = media_type.to_ascii_lowercase();
     let mut parameters = media_type
@@ -20,11 +21,13 @@ pub fn declared(media_type: &str) -> Option<&'static Encoding> {
     }
 }
 
-/// Finds the encoding of a whole text. A declared encoding is skipped if the bytes are invalid in it.
+/// Finds the encoding of a whole text. A declared encoding is skipped if the bytes are invalid in
+/// it.
 pub fn detect(bytes: &[u8], declared: Option<&'static Encoding>) -> &'static Encoding {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
         return encoding;
     }
+
     let mut candidates = declared.into_iter().chain([UTF_8]);
     candidates
         .find(|&encoding| {

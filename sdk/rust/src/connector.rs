@@ -1,4 +1,5 @@
-//! Sends HTTP/1.1 requests to any server with hyper-util's pooled client, and decides which of them are repeated.
+//! Sends HTTP/1.1 requests to any server with hyper-util's pooled client, and decides which of them
+//! are repeated.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -24,7 +25,8 @@ use crate::dialer::{Body, Dialer, OpenedAt};
 use crate::proxy::is_tls;
 
 const RETRIES_WHILE_STARTING: u32 = 20;
-/// Node, uvicorn and llama.cpp close an idle connection after 5 s. A POST that meets that close cannot be repeated.
+/// Node, uvicorn and llama.cpp close an idle connection after 5 s. A POST that meets that close
+/// cannot be repeated.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// Bounds the memory of a program that starts a new runtime for each call.
@@ -50,7 +52,8 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
 #[derive(Clone)]
 pub struct Connector {
     dialer: Dialer,
-    /// Each runtime has its own pool. A connection's task runs on the runtime that opened it, which a handler may block.
+    /// Each runtime has its own pool. A connection's task runs on the runtime that opened it, which
+    /// a handler may block.
     clients: Arc<Mutex<HashMap<Id, Client<Dialer, Body>>>>,
 }
 
@@ -101,7 +104,8 @@ impl Connector {
             .unwrap_or_default()
     }
 
-    /// Sends a request with an absolute URI. Dropping the response before its end closes the connection.
+    /// Sends a request with an absolute URI. Dropping the response before its end closes the
+    /// connection.
     pub fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Incoming>>> {
         Box::pin(async move {
             let (head, content) = request.into_parts();
@@ -114,7 +118,8 @@ impl Connector {
         })
     }
 
-    /// The same with a body that is read as it is sent. `body` is called again if the request is repeated.
+    /// The same with a body that is read as it is sent. `body` is called again if the request is
+    /// repeated.
     pub(crate) fn send_body<'a>(
         &'a self,
         request: Request<()>,
@@ -141,16 +146,20 @@ impl Connector {
                 .await
                 .map_err(explained);
         }
-        // With TLS the request goes through a tunnel, and the server must not see the proxy's credentials.
+
+        // With TLS the request goes through a tunnel, and the server must not see the proxy's
+        // credentials.
         if !is_tls(request.uri())
             && let Some(proxy) = self.dialer.proxy(request.uri())?
         {
             proxy.authorize(request.headers_mut());
         }
+
         let started = Instant::now();
         match self.send_once(request.clone().map(|()| body())).await {
-            // hyper-util repeats only a request that it has not written. One that changes nothing is also repeated,
-            // with a new pool, because the server may have closed the other idle connections too.
+            // hyper-util repeats only a request that it has not written. One that changes nothing
+            // is also repeated, with a new pool, because the server may have closed the other idle
+            // connections too.
             Err(error) if request.method().is_safe() && was_opened_before(&error, started) => {
                 self.clients.lock().remove(&Handle::current().id());
                 self.send_once(request.map(|()| body()))
@@ -178,6 +187,7 @@ impl Connector {
         if clients.len() > RUNTIMES_MAX {
             clients.clear();
         }
+
         let client = clients.entry(Handle::current().id()).or_insert_with(|| {
             Client::builder(TokioExecutor::new())
                 .pool_timer(TokioTimer::new())

@@ -1,4 +1,5 @@
-//! Opens the connections of hyper-util's client: TCP, then a proxy's tunnel and TLS where they are needed.
+//! Opens the connections of hyper-util's client: TCP, then a proxy's tunnel and TLS where they are
+//! needed.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -36,7 +37,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// An error here fails only the connections that need TLS.
 type Tls = Result<Arc<ClientConfig>, rustls::Error>;
 
-/// For a proxy at an `https` address. The certificates that a caller gives are for its server alone.
+/// For a proxy at an `https` address. The certificates that a caller gives are for its server
+/// alone.
 static PROXY_TLS: LazyLock<Tls> = LazyLock::new(|| trusting(system_roots()));
 
 /// A TCP stream, a TLS stream or a tunnel. Behind one type, hyper's connection is compiled once.
@@ -65,7 +67,8 @@ pub struct Dialer {
     pub retries: u32,
     pub connect_within: Duration,
     pub uses_proxy: bool,
-    /// Whether plain HTTP uses a tunnel too. Many proxies open tunnels only to port 443, so only WebSockets do.
+    /// Whether plain HTTP uses a tunnel too. Many proxies open tunnels only to port 443, so only
+    /// WebSockets do.
     pub always_tunnels: bool,
 }
 
@@ -98,6 +101,7 @@ impl Dialer {
             if is_tls(&proxy.uri) {
                 io = secure(io, &proxy.uri, PROXY_TLS.clone()).await?;
             }
+
             let to_proxy = Stream {
                 io: TokioIo::new(io),
                 ends_at_proxy: true,
@@ -105,13 +109,16 @@ impl Dialer {
             if !self.always_tunnels && !is_tls(&target) {
                 return Ok(to_proxy);
             }
+
             io = tunnel(to_proxy, &proxy, &target)
                 .await
                 .map_err(io::Error::other)?;
         }
+
         if is_tls(&target) {
             io = secure(io, &target, self.tls).await?;
         }
+
         Ok(Stream {
             io: TokioIo::new(io),
             ends_at_proxy: false,
@@ -129,6 +136,7 @@ impl Dialer {
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         };
+
         tcp.set_nodelay(true)?;
         SockRef::from(&tcp).set_tcp_keepalive(
             &TcpKeepalive::new()
@@ -164,7 +172,8 @@ async fn secure(stream: Box<dyn Io>, uri: &Uri, tls: Tls) -> io::Result<Box<dyn 
     Ok(Box::new(tls.connect(name, stream).await?))
 }
 
-/// hyper-util's `Tunnel` does not report the status of a refusal, which tells a blocked host from one that is down.
+/// hyper-util's `Tunnel` does not report the status of a refusal, which tells a blocked host from
+/// one that is down.
 async fn tunnel(stream: Stream, proxy: &Proxy, target: &Uri) -> Result<Box<dyn Io>, BoxError> {
     let authority = format!(
         "{}:{}",
@@ -175,6 +184,7 @@ async fn tunnel(stream: Stream, proxy: &Proxy, target: &Uri) -> Result<Box<dyn I
         .header(HOST, &authority)
         .body(Body::default())?;
     proxy.authorize(request.headers_mut());
+
     let (mut sender, connection) = http1::handshake(stream).await?;
     tokio::spawn(connection.with_upgrades());
     let response = sender.send_request(request).await?;

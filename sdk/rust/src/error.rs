@@ -16,10 +16,11 @@ use crate::worker::waits::milliseconds;
 /// What others are told in place of a text that is not meant for them.
 pub(crate) const FAILED: &str = "The agent's code failed";
 
-/// The error type of this library. The `?` operator converts any [`std::error::Error`] into this type.
+/// The error type of this library. The `?` operator converts any [`std::error::Error`] into this
+/// type.
 ///
-/// If a hosted method or a task returns an error, the caller receives the error message. A host never sends other
-/// error messages or panic messages to clients.
+/// If a hosted method or a task returns an error, the caller receives the error message. A host
+/// never sends other error messages or panic messages to clients.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Error {
     message: String,
@@ -81,8 +82,8 @@ impl Error {
         Self::fatal(&message).with_details(json!({ "user_message": message.to_string() }))
     }
 
-    /// Creates an error that fails the current try of a [`Worker`](crate::Worker) task. The next try starts after
-    /// the given delay.
+    /// Creates an error that fails the current try of a [`Worker`](crate::Worker) task. The next
+    /// try starts after the given delay.
     #[must_use]
     #[track_caller]
     pub fn retry(after: Duration) -> Self {
@@ -92,8 +93,8 @@ impl Error {
         }
     }
 
-    /// Runs the step or handler again after a delay, without counting a failed try. Use this error when a model
-    /// provider reports a rate limit, for example.
+    /// Runs the step or handler again after a delay, without counting a failed try. Use this error
+    /// when a model provider reports a rate limit, for example.
     #[must_use]
     #[track_caller]
     pub fn retry_later(after: Duration) -> Self {
@@ -103,8 +104,8 @@ impl Error {
         }
     }
 
-    /// Returns the server's stable error code, such as `not_found`. For a failed task, the code is the `type` of
-    /// the task's error.
+    /// Returns the server's stable error code, such as `not_found`. For a failed task, the code is
+    /// the `type` of the task's error.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
         self.code.as_deref()
@@ -130,8 +131,8 @@ impl Error {
 
     /// Returns whether a retry may succeed.
     ///
-    /// This is true if the other agent had no host or was restarted, or if the connection was lost or overloaded.
-    /// The failed call may already have run.
+    /// This is true if the other agent had no host or was restarted, or if the connection was lost
+    /// or overloaded. The failed call may already have run.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         self.kind == Kind::Retryable
@@ -241,6 +242,7 @@ impl Error {
             Kind::RetryAfterMs(_) => "Retry",
             Kind::RetryLaterMs(_) => "RetryLater",
         };
+
         let message = &self.message[..self.message.floor_char_boundary(ERROR_BYTES_MAX)];
         let traceback = self.location.map(|location| format!("at {location}"));
         let mut details = json!({ "traceback": traceback });

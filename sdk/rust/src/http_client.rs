@@ -1,7 +1,7 @@
 //! Requests to Muster, each tried once.
 //!
-//! The `muster` command reports a failure at once, so it calls this directly. Workers and clients call it through
-//! `client::api`, which repeats requests.
+//! The `muster` command reports a failure at once, so it calls this directly. Workers and clients
+//! call it through `client::api`, which repeats requests.
 
 use std::fmt;
 use std::time::Duration;
@@ -27,7 +27,8 @@ use crate::proxy;
 use crate::settings::base_url;
 use crate::sse::Events;
 
-/// Time for a response's head, and again for its body. A node answers sooner even while its store is down.
+/// Time for a response's head, and again for its body. A node answers sooner even while its store
+/// is down.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 16 * MIB;
 pub const NOT_MUSTER: &str = "the response did not come from Muster's API";
@@ -96,7 +97,8 @@ impl HttpClient {
         }
     }
 
-    /// For a program, which should fail at its start if the URL or the key is malformed. Trusts the system's certificates.
+    /// For a program, which should fail at its start if the URL or the key is malformed. Trusts the
+    /// system's certificates.
     pub(crate) fn checked(url: &str, key: &str) -> Result<Self, Error> {
         let client = Self::without_key(url)?;
         bearer(key.trim())
@@ -124,6 +126,7 @@ impl HttpClient {
             Some("https" | "wss") => ("https", trusted_roots()?),
             _ => return Err(invalid()),
         };
+
         let authority = url
             .authority()
             .filter(|authority| !authority.as_str().contains('@'))
@@ -132,6 +135,7 @@ impl HttpClient {
             .path()
             .trim_end_matches('/')
             .trim_end_matches("/socket/host");
+
         let url = format!("{scheme}://{authority}{path}");
         proxy::of_environment(&url.parse::<Uri>()?)?;
         Ok(Self {
@@ -255,9 +259,11 @@ impl HttpClient {
                 ("sec-websocket-version", "13"),
                 ("sec-websocket-key", key.as_str()),
             ];
+
             if let Some(subprotocol) = subprotocol {
                 headers.push(("sec-websocket-protocol", subprotocol));
             }
+
             let response = self.open(Method::GET, path, &headers, Bytes::new()).await?;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 let upgraded = hyper::upgrade::on(response).await;
@@ -265,6 +271,7 @@ impl HttpClient {
                     .map(TokioIo::new)
                     .map_err(|error| self.unreachable(&error));
             }
+
             let (status, bytes) = self.collect(response).await?;
             Err(refusal(status, &bytes))
         })
@@ -283,12 +290,15 @@ impl HttpClient {
             .method(method)
             .uri(&url)
             .header(CONTENT_TYPE, "application/json");
+
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
+
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, bearer(token)?);
         }
+
         request
             .body(body)
             .ok()
@@ -315,6 +325,7 @@ impl HttpClient {
             .get(CONTENT_TYPE)
             .map(HeaderValue::as_bytes)
             .unwrap_or_default();
+
         // Muster's errors are JSON, so this one may be the proxy's.
         let is_foreign_error =
             response.status().as_u16() >= 400 && !kind.starts_with(b"application/json");
@@ -376,12 +387,14 @@ fn refusal(status: u16, bytes: &[u8]) -> RequestError {
             message: NOT_MUSTER.into(),
         };
     };
+
     let text = |field: &str| first[field].as_str().unwrap_or_default();
     let place = if text("field").is_empty() {
         String::new()
     } else {
         format!(" ({})", text("field"))
     };
+
     let state = first["details"]["status"]
         .as_str()
         .map(|state| format!(" (status: {state})"))

@@ -22,17 +22,18 @@
 //! | Declare input and output types | [`TaskType`] |
 //! | Inspect errors, or control how a task fails | [`Error`] |
 //!
-//! If you enable the `opentelemetry` feature, each handler runs in a span within the caller's trace.
+//! If you enable the `opentelemetry` feature, each handler runs in a span within the caller's
+//! trace.
 //!
 //! # Hosted agents
 //!
-//! Most items at the root of this crate, including [`Task`], are for stateful hosted agents. You do not need them
-//! for tasks and chats.
+//! Most items at the root of this crate, including [`Task`], are for stateful hosted agents. You do
+//! not need them for tasks and chats.
 //!
-//! A hosted agent is a type that implements [`Agent`]. Each type can have any number of **instances**. Each
-//! instance has a name, a state and connected clients. A [`Host`] connects to Muster and runs an instance when an
-//! event arrives for it. Muster manages the client connections, the state and the timers, so you can start and stop
-//! hosts at any time.
+//! A hosted agent is a type that implements [`Agent`]. Each type can have any number of
+//! **instances**. Each instance has a name, a state and connected clients. A [`Host`] connects to
+//! Muster and runs an instance when an event arrives for it. Muster manages the client connections,
+//! the state and the timers, so you can start and stop hosts at any time.
 //!
 //! ```no_run
 //! use muster_agents::{Agent, Connection, Context, Host, Message, Result};
@@ -55,11 +56,11 @@
 //! }
 //! ```
 //!
-//! Set `MUSTER_URL` to the URL of the server. Set `MUSTER_KEY` to an agent key with the scopes `connect` and
-//! `write`. Clients can then reach the instance `room-1` at `/agents/echo/room-1`.
+//! Set `MUSTER_URL` to the URL of the server. Set `MUSTER_KEY` to an agent key with the scopes
+//! `connect` and `write`. Clients can then reach the instance `room-1` at `/agents/echo/room-1`.
 //!
-//! Start with [`Agent`] for the hooks, [`Context`] for the operations that hooks can use, and [`Host`] for the
-//! process. The default feature `sql` gives each instance a SQLite database.
+//! Start with [`Agent`] for the hooks, [`Context`] for the operations that hooks can use, and
+//! [`Host`] for the process. The default feature `sql` gives each instance a SQLite database.
 #![warn(missing_docs)]
 
 extern crate serde_json_plain as serde_json;

@@ -17,7 +17,8 @@ use crate::socket::{self, Reader, Received, Writer};
 
 const HEARTBEAT_AFTER: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Unread events of a [`Join`]. Later ones are dropped, so that a caller who only pushes still gets replies.
+/// Unread events of a [`Join`]. Later ones are dropped, so that a caller who only pushes still gets
+/// replies.
 const UNREAD_EVENTS_MAX: usize = 1_024;
 const GONE: &str = "the WebSocket connection to Muster has closed. Connect again";
 
@@ -58,7 +59,8 @@ impl Topic {
         *self.pushes.lock() = None;
     }
 
-    /// Queues a push at once, so pushes leave in the order of the calls. The receiver gets the reply's payload.
+    /// Queues a push at once, so pushes leave in the order of the calls. The receiver gets the
+    /// reply's payload.
     pub fn push(&self, event: &str, payload: &str) -> oneshot::Receiver<Value> {
         let (sender, reply) = oneshot::channel();
         if let Some(Pushes {
@@ -75,6 +77,7 @@ impl Topic {
             replies.insert(count.to_string(), sender);
             self.has_unsent.notify_one();
         }
+
         reply
     }
 
@@ -103,6 +106,7 @@ impl Topic {
             else {
                 continue;
             };
+
             let (_, reference, _, event, payload): Message<'_> =
                 serde_json::from_slice(&frame).ok()?;
             let payload = read_payload(payload.get());
@@ -129,6 +133,7 @@ impl Topic {
             {
                 writer.text(br#"[null,"0","phoenix","heartbeat",{}]"#);
             }
+
             for frame in self
                 .pushes
                 .lock()
@@ -137,12 +142,14 @@ impl Topic {
             {
                 writer.text(frame.as_bytes());
             }
+
             writer.flush().await?;
         }
     }
 }
 
-/// The server passes on documents that no [`Value`] can hold, such as `1e999`. Such a task keeps its id and attempt.
+/// The server passes on documents that no [`Value`] can hold, such as `1e999`. Such a task keeps
+/// its id and attempt.
 fn read_payload(payload: &str) -> Value {
     #[derive(serde::Deserialize)]
     struct Assignment {
@@ -153,6 +160,7 @@ fn read_payload(payload: &str) -> Value {
     struct Task {
         id: String,
     }
+
     serde_json::from_str(payload).unwrap_or_else(|error| match serde_json::from_str(payload) {
         Ok(Assignment { task, attempt }) => {
             json!({ "task": { "id": task.id, "unreadable": error.to_string() }, "attempt": attempt })
@@ -198,6 +206,7 @@ impl Join {
             served.serve(socket, Duration::MAX, &on_event).await;
             served.close();
         });
+
         let join = Self {
             topic,
             events,
@@ -207,7 +216,8 @@ impl Join {
         Ok(join)
     }
 
-    /// Queues a push at once, so pushes leave in the order of the calls. The future is the reply's `response`.
+    /// Queues a push at once, so pushes leave in the order of the calls. The future is the reply's
+    /// `response`.
     pub fn push(
         &self,
         event: &str,

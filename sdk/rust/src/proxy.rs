@@ -1,7 +1,8 @@
-//! Which proxy the usual variables name for a URL. All three libraries follow the cases of `sdk/tests/proxies.json`.
+//! Which proxy the usual variables name for a URL. All three libraries follow the cases of
+//! `sdk/tests/proxies.json`.
 //!
-//! hyper-util matches hosts against `NO_PROXY`. The variables are read here, because it prefers their upper-case names
-//! and silently ignores a malformed proxy.
+//! hyper-util matches hosts against `NO_PROXY`. The variables are read here, because it prefers
+//! their upper-case names and silently ignores a malformed proxy.
 
 #[cfg(test)]
 mod tests;
@@ -67,16 +68,19 @@ fn find(target: &Uri, variable: &dyn Fn(&str) -> Option<String>) -> io::Result<O
         },
         "ALL_PROXY",
     ];
+
     let Some((name, value)) = names
         .into_iter()
         .find_map(|name| Some((name, setting(name)?)))
     else {
         return Ok(None);
     };
+
     let is_socks = value.contains("://") && value.trim().to_lowercase().starts_with("socks");
     if is_socks || is_exempt(target, &setting("NO_PROXY").unwrap_or_default()) {
         return Ok(None);
     }
+
     let invalid = || {
         io::Error::other(format!(
             "the proxy in {name} must look like http://HOST:PORT"
@@ -100,8 +104,8 @@ fn is_exempt(target: &Uri, no_proxy: &str) -> bool {
         .is_ok_and(|host| matcher.intercept(&host).is_none())
 }
 
-/// Rewrites an entry of `NO_PROXY` for the matcher, which does not know schemes, ports or `*.`, and whose `*` does not
-/// cover addresses. Returns `None` if the entry is for another port.
+/// Rewrites an entry of `NO_PROXY` for the matcher, which does not know schemes, ports or `*.`, and
+/// whose `*` does not cover addresses. Returns `None` if the entry is for another port.
 fn normalized(entry: &str, port: u16) -> Option<&str> {
     let entry = entry
         .rsplit("://")
@@ -115,6 +119,7 @@ fn normalized(entry: &str, port: u16) -> Option<&str> {
         Some(_) => return None,
         None => entry,
     };
+
     Some(if name == "*" {
         "*,0.0.0.0/0,::/0"
     } else {
@@ -133,12 +138,14 @@ fn read(value: &str) -> Option<Proxy> {
     if has_bad_port || !matches!(uri.scheme_str(), Some("http" | "https")) {
         return None;
     }
+
     if credentials.is_empty() {
         return Some(Proxy {
             uri,
             authorization: None,
         });
     }
+
     let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
     let decoded: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
     let authorization =

@@ -8,7 +8,8 @@ use crate::error::{Error, Result};
 
 pub const ENV_FILE: &str = ".env";
 
-/// The file's bytes without a byte order mark, and converted if they were UTF-16. A missing file is empty.
+/// The file's bytes without a byte order mark, and converted if they were UTF-16. A missing file is
+/// empty.
 pub fn read_env_file() -> io::Result<Vec<u8>> {
     let bytes = match std::fs::read(ENV_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -37,7 +38,9 @@ pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
         Some(quote @ ('"' | '\'')) => value.split(quote).nth(1)?,
         _ => value.split('#').next()?,
     };
-    // A URL, a key or a port ends at a blank. A name does not, and `5 min` must not become five seconds.
+
+    // A URL, a key or a port ends at a blank. A name does not, and `5 min` must not become five
+    // seconds.
     let is_word = !name.ends_with("_NAME") && !name.ends_with("_SECONDS");
     let value = if is_word {
         bare(value).split([' ', '\t', '"', '\'', '#']).next()?
@@ -87,7 +90,8 @@ pub(crate) fn is_key(value: &str) -> bool {
     !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Trims the URL and adds a missing scheme. That is `http` only for local and private addresses, to protect the token.
+/// Trims the URL and adds a missing scheme. That is `http` only for local and private addresses, to
+/// protect the token.
 #[must_use]
 pub fn base_url(base: &str) -> String {
     let base = base.trim().trim_end_matches('/');
@@ -98,6 +102,7 @@ pub fn base_url(base: &str) -> String {
     if let Some((scheme, rest)) = base.split_once("://") {
         return format!("{}://{rest}", scheme.to_lowercase());
     }
+
     let authority = base.split('/').next().unwrap_or_default();
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,

@@ -66,7 +66,8 @@ async fn open_once(
 }
 
 pub fn split(upgraded: Io) -> (Reader, Writer) {
-    // fastwebsockets only parses: its writer would make a system call for each frame, and block reading while it waits.
+    // fastwebsockets only parses: its writer would make a system call for each frame, and block
+    // reading while it waits.
     let (read, write) = tokio::io::split(upgraded);
     let mut socket =
         WebSocket::after_handshake(tokio::io::join(read, tokio::io::sink()), Role::Client);

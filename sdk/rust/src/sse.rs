@@ -1,4 +1,5 @@
-//! Reads a node's server-sent events. It relies on their form: LF line ends and one line of JSON per event.
+//! Reads a node's server-sent events. It relies on their form: LF line ends and one line of JSON
+//! per event.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ impl Events {
         }
     }
 
-    /// The next complete event, or `None` once the connection has ended. A partial event is dropped with its id.
+    /// The next complete event, or `None` once the connection has ended. A partial event is dropped
+    /// with its id.
     pub async fn next(&mut self) -> Option<Event> {
         let mut event = Event::default();
         loop {
@@ -73,6 +75,7 @@ impl Events {
             {
                 return Some(self.buffer.split_to(searched + at + 1));
             }
+
             searched = self.buffer.len();
             let frame = tokio::time::timeout(SILENCE_MAX, self.body.frame())
                 .await
@@ -81,6 +84,7 @@ impl Events {
             self.buffer
                 .extend_from_slice(&frame.into_data().unwrap_or_default());
         }
+
         None
     }
 }

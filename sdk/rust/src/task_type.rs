@@ -103,19 +103,22 @@ pub(crate) fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value)
             .into_iter()
             .chain(missing)
             .collect();
+
         let field = field.join(".");
         let place = if field.is_empty() {
             String::new()
         } else {
             format!(" at {field}")
         };
+
         Error::coded(code, format!("{what} is invalid{place}: {why}"))
             .with_details(json!({ "field": field }))
             .into_fatal()
     })
 }
 
-/// A handler that returns nothing has its text for a result, which a caller that expects nothing ignores.
+/// A handler that returns nothing has its text for a result, which a caller that expects nothing
+/// ignores.
 pub(crate) fn decode_output<T: DeserializeOwned>(output: Value) -> Result<T> {
     let decode = |value: &Value| decode("invalid_output", "the task's output", value);
     decode(&output).or_else(|error| {
@@ -154,7 +157,8 @@ pub(crate) fn as_message(input: Value) -> Value {
     json!({ "parts": [{ "type": "data", "name": "input", "data": input }] })
 }
 
-/// The input itself, or a message with it if it would be misread or would get the options among its fields.
+/// The input itself, or a message with it if it would be misread or would get the options among its
+/// fields.
 pub(crate) fn as_task_input(input: Value, has_options: bool) -> Value {
     let is_ambiguous =
         is_message(&input) || is_text(&input) && json_in(text(&input["text"])).is_some();
@@ -165,7 +169,8 @@ pub(crate) fn as_task_input(input: Value, has_options: bool) -> Value {
     }
 }
 
-/// A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its options.
+/// A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its
+/// options.
 pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Result<Value> {
     let is_document = input.is_object() || input.is_array();
     if is_typed && is_document && (has_options || is_message(&input) || is_text(&input)) {
@@ -179,7 +184,8 @@ pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool
     Ok(input)
 }
 
-/// Reads a typed input. A turn has it in its first `data` part, and a person may have typed it as text.
+/// Reads a typed input. A turn has it in its first `data` part, and a person may have typed it as
+/// text.
 pub(crate) fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
     let decode = |value: &Value| decode::<T>("invalid_input", "the input", value);
     let is_message = is_message(input);
@@ -190,12 +196,14 @@ pub(crate) fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
     if !is_message && !is_text(input) {
         return decode(input);
     }
+
     let typed = text(&input["text"]);
     let as_field = if is_message {
         json!({ "text": typed })
     } else {
         input.clone()
     };
+
     let json = json_in(typed);
     decode(json.as_ref().unwrap_or(&as_field)).or_else(|error| {
         if error.details()["field"] == "text" && json.is_some_and(|json| json.get("text").is_none())

@@ -57,6 +57,7 @@ pub fn in_span<F: Future<Output = Result<Value>>>(
             text(&task["id"]).to_owned(),
         )])
         .start_with_context(&tracer, &parent);
+
     let context = parent.with_span(span);
     async move {
         let outcome = handler.with_context(context.clone()).await;

@@ -1,4 +1,5 @@
-//! The floor of REST: a hyper server that parses a chunk and answers, with no accounts, store or readers.
+//! The floor of REST: a hyper server that parses a chunk and answers, with no accounts, store or
+//! readers.
 
 use std::convert::Infallible;
 

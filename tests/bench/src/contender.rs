@@ -1,7 +1,7 @@
 //! The servers that a run compares with the floor: this build, other builds of Muster, and peers.
 //!
-//! A peer is any server that speaks the generator's few frames; `docs/benchmarks.md` lists them. It needs no accounts,
-//! so its agents and tasks are made up here.
+//! A peer is any server that speaks the generator's few frames; `docs/benchmarks.md` lists them. It
+//! needs no accounts, so its agents and tasks are made up here.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -50,12 +50,14 @@ impl Contender {
                 settings,
             )));
         };
+
         let address = free_address();
         let mut command = Command::new("sh");
         command
             .args(["-c", line])
             .env("PORT", address.port().to_string())
             .stdout(Stdio::null());
+
         Server::Peer {
             process: Process::spawn(&mut command, address).listening(),
             made: 0,

@@ -1,4 +1,5 @@
-//! How connections are opened: many at a time, from many addresses, each as a decent client does it.
+//! How connections are opened: many at a time, from many addresses, each as a decent client does
+//! it.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
@@ -84,6 +85,7 @@ pub fn upgrade(stream: &mut TcpStream, to: SocketAddr, entry: &Entry<'_>) {
         stream.read_exact(&mut byte).unwrap();
         head.push(byte[0]);
     }
+
     assert!(
         head.starts_with(b"HTTP/1.1 101"),
         "{}",
@@ -96,7 +98,8 @@ pub fn join(to: SocketAddr, number: usize, entry: &Entry<'_>) -> TcpStream {
     open(to, number..number + 1, |_| entry.clone()).remove(0)
 }
 
-/// Opens WebSockets, [`AT_ONCE`] at a time, and joins their topics; what comes behind the answer to a join is dropped.
+/// Opens WebSockets, [`AT_ONCE`] at a time, and joins their topics; what comes behind the answer to
+/// a join is dropped.
 pub fn open<'a>(
     to: SocketAddr,
     numbers: std::ops::Range<usize>,
@@ -128,7 +131,9 @@ pub fn subscribe(
             r#"{{"type":"subscribe","channel":"{channel}","requestId":"1"}}"#
         )))
     };
-    // A ping follows the ack. Every client answers it, and until then the node keeps what waits for the answer.
+
+    // A ping follows the ack. Every client answers it, and until then the node keeps what waits for
+    // the answer.
     let first = 1_u64.to_be_bytes();
     let ping = [&[0x80 | raw::PING, 8], &first[..]].concat();
     let pong = raw::frame(true, raw::PONG, first.len(), &first);
@@ -167,6 +172,7 @@ fn open_asking(
             stream.write_all(handshake(*number).as_bytes()).unwrap();
             opened.push(stream);
         }
+
         let mut asked = Vec::with_capacity(batch.len());
         for (stream, number) in opened[from..].iter_mut().zip(batch) {
             expect(stream, b"\r\n\r\n");
@@ -174,6 +180,7 @@ fn open_asking(
             asked.push(question.is_some());
             stream.write_all(&question.unwrap_or_default()).unwrap();
         }
+
         for (stream, _) in opened[from..]
             .iter_mut()
             .zip(asked)
@@ -182,6 +189,7 @@ fn open_asking(
             expect(stream, answer);
         }
     }
+
     opened
 }
 
@@ -192,6 +200,7 @@ pub fn join_also(streams: &mut [TcpStream], topic: &str) {
         payload: "{}",
         ..Entry::default()
     };
+
     for batch in streams.chunks_mut(AT_ONCE) {
         for stream in &mut *batch {
             stream.write_all(&entry.join_frame()).unwrap();

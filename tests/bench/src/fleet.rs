@@ -41,6 +41,7 @@ impl<C: Counts> Fleet<C> {
             frames: 0,
             bytes: 0,
         };
+
         for (stream, counter) in streams {
             fleet.add(stream, counter);
         }
@@ -78,8 +79,8 @@ impl<C: Counts> Fleet<C> {
             .map(|(_, counter)| counter)
     }
 
-    /// Takes what has come, waiting for something at most so long. `on_frames` is told of frames as they come: on which
-    /// connection, how many, and when.
+    /// Takes what has come, waiting for something at most so long. `on_frames` is told of frames as
+    /// they come: on which connection, how many, and when.
     pub fn take(&mut self, wait: Duration, mut on_frames: impl FnMut(usize, u64, Instant)) {
         self.take_with(wait, |at, _, frames, now| on_frames(at, frames, now));
     }
@@ -97,6 +98,7 @@ impl<C: Counts> Fleet<C> {
             let Some((stream, counter)) = &mut self.connections[at] else {
                 continue;
             };
+
             loop {
                 match stream.read(&mut self.buffer) {
                     Ok(0) => panic!("connection {at} was closed"),

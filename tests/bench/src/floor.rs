@@ -1,5 +1,5 @@
-//! The floor: one thread, one epoll, and no work besides writing a ready frame to every reader. What a server of this
-//! machine cannot be better than.
+//! The floor: one thread, one epoll, and no work besides writing a ready frame to every reader.
+//! What a server of this machine cannot be better than.
 
 use std::io::{ErrorKind, Read, Write};
 
@@ -10,8 +10,9 @@ const LISTENER: Token = Token(usize::MAX);
 /// Bytes of the frame that is written: as many as a small chunk of a stream takes.
 pub const FRAME_BYTES: usize = 197;
 
-/// Serves until it is killed. A connection whose first byte is `P` publishes: each further byte of it is one frame to each
-/// reader. A connection whose first byte is `R` reads. A byte `e` is one frame to the connection itself.
+/// Serves until it is killed. A connection whose first byte is `P` publishes: each further byte of
+/// it is one frame to each reader. A connection whose first byte is `R` reads. A byte `e` is one
+/// frame to the connection itself.
 pub fn run(address: &str) {
     let mut poll = Poll::new().unwrap();
     let mut events = Events::with_capacity(1_024);
@@ -19,12 +20,14 @@ pub fn run(address: &str) {
     poll.registry()
         .register(&mut listener, LISTENER, Interest::READABLE)
         .unwrap();
+
     let mut connections: Vec<Option<TcpStream>> = Vec::new();
     let mut readers = Vec::new();
     let mut buffer = vec![0; 65_536];
     let mut frame = vec![0x81, 126];
     frame.extend_from_slice(&u16::try_from(FRAME_BYTES - 4).unwrap().to_be_bytes());
     frame.resize(FRAME_BYTES, b'x');
+
     loop {
         poll.poll(&mut events, None).unwrap();
         for event in &events {
@@ -38,10 +41,12 @@ pub fn run(address: &str) {
                 }
                 continue;
             }
+
             let at = event.token().0;
             let Some(stream) = &mut connections[at] else {
                 continue;
             };
+
             match stream.read(&mut buffer) {
                 Ok(0) | Err(_) if !matches!(stream.peek(&mut [0]), Err(ref error) if error.kind() == ErrorKind::WouldBlock) =>
                 {
@@ -54,10 +59,12 @@ pub fn run(address: &str) {
                         readers.push(at);
                         stream.write_all(b"ok").unwrap();
                     }
+
                     let asked = buffer[..count].iter().filter(|byte| **byte == b'e').count();
                     if asked > 0 {
                         stream.write_all(&frame.repeat(asked)).unwrap();
                     }
+
                     if publications > 0 {
                         let burst = frame.repeat(publications);
                         for reader in &readers {

@@ -1,11 +1,14 @@
-//! Measures a node beside the floor: a bare epoll loop that writes the same frames to as many loopback sockets. One
-//! thread generates the load and takes what comes; figures are ratios, and seconds of CPU, of one run.
+//! Measures a node beside the floor: a bare epoll loop that writes the same frames to as many
+//! loopback sockets. One thread generates the load and takes what comes; figures are ratios, and
+//! seconds of CPU, of one run.
 //!
 //! # Layout
 //! * this file: which scenarios, and the table
-//! * [`floor`], [`bare_http`]: the baselines; [`contender`]: who is compared with them; [`process`]: what each uses
+//! * [`floor`], [`bare_http`]: the baselines; [`contender`]: who is compared with them;
+//!   [`process`]: what each uses
 //! * [`node`]: the node under test; [`nodes`]: several, linked
-//! * [`door`]: opens connections; [`fleet`]: holds them; [`wire`], [`order`], [`roster`]: count what comes on each
+//! * [`door`]: opens connections; [`fleet`]: holds them; [`wire`], [`order`], [`roster`]: count
+//!   what comes on each
 //! * [`scenarios`]: what is measured
 #![allow(
     clippy::unwrap_used,
@@ -70,6 +73,7 @@ fn main() {
         [name, address] if name == "bare-http" => return bare_http::run(address),
         _ => {}
     }
+
     let Arguments {
         mut words,
         peer,
@@ -89,6 +93,7 @@ fn main() {
         );
         std::process::exit(2);
     }
+
     let others = against
         .into_iter()
         .map(Contender::Build)
@@ -101,6 +106,7 @@ fn main() {
         "{}; {descriptors} descriptors, so at most {sockets} sockets.",
         machine()
     );
+
     let scale = if short {
         let time = Duration::from_millis(short_ms);
         let pause = Duration::from_secs(2);
@@ -120,6 +126,7 @@ fn main() {
             contenders,
         }
     };
+
     let mut rows = Vec::new();
     for (name, run) in scenarios::ALL {
         if words.is_empty() || words.iter().any(|word| is_in(word, name)) {
@@ -127,6 +134,7 @@ fn main() {
             rows.extend(run(&scale));
         }
     }
+
     print_table(&rows);
 }
 
@@ -164,6 +172,7 @@ fn print_table(rows: &[Measured]) {
     let or_dash = |value: Option<f64>, digits: usize| {
         value.map_or("–".to_owned(), |value| format!("{value:.digits$}"))
     };
+
     for row in rows {
         println!(
             "| {} | {} | {} | {} | {} | {} | {} | {} | {} |",

@@ -64,6 +64,7 @@ impl Node {
         command
             .args(["serve", "--listen", &address.to_string(), "--data-dir"])
             .arg(folder.path());
+
         for rate in [
             "chunks_per_stream",
             "chunks_per_agent",
@@ -74,11 +75,13 @@ impl Node {
         ] {
             command.args(["--set", &format!("limits.{rate}={UNBOUNDED}")]);
         }
+
         // The generator sends no heartbeats.
         command.args(["--set", "limits.socket_idle_timeout_ms=3600000"]);
         for setting in settings {
             command.args(["--set", setting]);
         }
+
         command.args(["--set", "log.level=\"warn\""]);
         command
             .env("MUSTER_ADMIN_TOKEN", OPERATOR)
@@ -89,6 +92,7 @@ impl Node {
             .enable_all()
             .build()
             .unwrap();
+
         let operator = HttpClient::new(
             &format!("http://{address}"),
             Some(OPERATOR.into()),
@@ -109,7 +113,8 @@ impl Node {
             .expect("the node did not start")
     }
 
-    /// Waits until it serves; `None` when it has ended instead, as one does that cannot do what its settings ask for.
+    /// Waits until it serves; `None` when it has ended instead, as one does that cannot do what its
+    /// settings ask for.
     pub fn wait_until_ready_or_ended(mut self) -> Option<Self> {
         let end = Instant::now() + Duration::from_secs(20);
         while self.get("/ready").is_none() {
@@ -179,12 +184,14 @@ impl Node {
                 "capabilities": ["code"],
                 "pricing_model": "fixed",
             });
+
             (
                 self.operator.clone(),
                 "/api/v1/agents/register",
                 json!({ "agent": agent }),
             )
         });
+
         let registered = self.post_all(registrations);
         let text =
             |value: &Value, path: &str| value.pointer(path).unwrap().as_str().unwrap().to_owned();
@@ -220,7 +227,8 @@ impl Node {
             .collect()
     }
 
-    /// Makes an app of the realtime channels whose connections send as much as they like; gives publishable keys with these actions.
+    /// Makes an app of the realtime channels whose connections send as much as they like; gives
+    /// publishable keys with these actions.
     pub fn app_keys<const N: usize>(&self, actions: [&[&str]; N]) -> [String; N] {
         let post = |client: &HttpClient, path: &str, body: Value| {
             self.runtime
@@ -233,6 +241,7 @@ impl Node {
             "/api/v1/admin/users",
             json!({ "name": "Owner" }),
         ));
+
         let token = post(
             &self.operator,
             &format!("/api/v1/admin/users/{user}/tokens"),
@@ -245,6 +254,7 @@ impl Node {
             "/api/v1/apps",
             json!({ "name": "Load", "limits": limits }),
         ));
+
         actions.map(|actions| {
             let key = json!({ "type": "publishable", "actions": actions });
             id(&post(&owner, &format!("/api/v1/apps/{app}/keys"), key))
@@ -271,6 +281,7 @@ impl Node {
                         )
                     });
                 }
+
                 let Some(answer) = under_way.join_next().await else {
                     break;
                 };

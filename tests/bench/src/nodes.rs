@@ -1,5 +1,5 @@
-//! Several nodes on one PostgreSQL, linked with each other: started here on free ports of loopback, and ended with what holds
-//! them.
+//! Several nodes on one PostgreSQL, linked with each other: started here on free ports of loopback,
+//! and ended with what holds them.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -56,6 +56,7 @@ impl Nodes {
                 // Connections that are kept for later are not hung up on.
                 "limits.handshake_timeout_ms=3600000".to_owned(),
             ];
+
             all.extend(settings.iter().map(|&setting| setting.to_owned()));
             match carried {
                 Carried::Directly => {
@@ -72,6 +73,7 @@ impl Nodes {
                     all.push(format!("cluster.redis_url={}", redis.url()));
                 }
             }
+
             let all: Vec<&str> = all.iter().map(String::as_str).collect();
             let node = Node::launch(
                 &all,
@@ -79,6 +81,7 @@ impl Nodes {
             );
             node.wait_until_ready_or_ended()
         });
+
         let nodes: Vec<Node> = launched.collect::<Option<_>>()?;
         let (ports, transport) = match carried {
             Carried::Directly => (ports, "direct"),
@@ -104,6 +107,7 @@ impl Nodes {
                 + 1
                 == self.nodes.len()
         };
+
         while !self.nodes.iter().all(is_linked) {
             assert!(Instant::now() < end, "the nodes do not find each other");
             std::thread::sleep(Duration::from_millis(20));
@@ -125,6 +129,7 @@ impl Nodes {
                 central: true,
             })
             .collect();
+
         let task: TaskId = task.parse().unwrap();
         let owner = owner_of(task, &members).unwrap();
         NAMES.iter().position(|name| *name == owner.name).unwrap()
@@ -135,8 +140,8 @@ impl Nodes {
         self.nodes.iter().map(|node| node.process.cpu()).collect()
     }
 
-    /// Bytes that have gone between them so far, those of TCP not counted, as the kernel counts them for each end of each
-    /// connection that is open.
+    /// Bytes that have gone between them so far, those of TCP not counted, as the kernel counts
+    /// them for each end of each connection that is open.
     pub fn bytes_between(&self) -> u64 {
         let ports: Vec<String> = self
             .ports
@@ -155,6 +160,7 @@ impl Nodes {
             .arg(format!("( {} )", ports.join(" or ")))
             .output()
             .expect("ss, of iproute2, is needed");
+
         let output = String::from_utf8(output.stdout).unwrap();
         let sent = output
             .split_whitespace()

@@ -1,5 +1,5 @@
-//! Counts what a connection brings, and sees that it comes in order: the chunks of each stream, and the numbers that messages
-//! about each task begin with.
+//! Counts what a connection brings, and sees that it comes in order: the chunks of each stream, and
+//! the numbers that messages about each task begin with.
 
 use memchr::memmem;
 use muster_protocol::base::ids::TaskId;
@@ -51,9 +51,11 @@ impl Ordered {
             self.head = reused(head);
             return is_reply && self.counts_replies;
         };
+
         let Some((task, number)) = numbered else {
             panic!("{}", String::from_utf8_lossy(&head))
         };
+
         let task: TaskId = std::str::from_utf8(&task[..ID_BYTES])
             .unwrap()
             .parse()
@@ -74,6 +76,7 @@ impl Ordered {
                 self.last.push((task, number));
             }
         }
+
         self.head = reused(head);
         true
     }

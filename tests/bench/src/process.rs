@@ -59,6 +59,7 @@ impl Process {
             assert!(Instant::now() < end, "nothing listens at {}", self.address);
             std::thread::sleep(Duration::from_millis(5));
         }
+
         self
     }
 
@@ -132,7 +133,9 @@ pub fn cpu_of(pid: u32) -> f64 {
     let ticks = |at: usize| fields[at].parse::<f64>().unwrap();
     let nanos = |schedstat: &String| schedstat.split_whitespace().next()?.parse::<f64>().ok();
     let of_live_threads: f64 = of_threads(pid, "schedstat").iter().filter_map(nanos).sum();
-    // Both fall short: user and system time are rounded down to 10 ms, and the exact sum lacks threads that have ended.
+
+    // Both fall short: user and system time are rounded down to 10 ms, and the exact sum lacks
+    // threads that have ended.
     ((ticks(11) + ticks(12)) / 100.0).max(of_live_threads / 1e9)
 }
 
@@ -147,6 +150,7 @@ fn family(pid: u32) -> Vec<u32> {
             .parse::<u32>()
             .ok()
     };
+
     let names = std::fs::read_dir("/proc")
         .unwrap()
         .flatten()
@@ -157,6 +161,7 @@ fn family(pid: u32) -> Vec<u32> {
         .collect();
     let mut found = vec![pid];
     let mut next = 0;
+
     while let Some(&known) = found.get(next) {
         found.extend(
             all.iter()
@@ -165,6 +170,7 @@ fn family(pid: u32) -> Vec<u32> {
         );
         next += 1;
     }
+
     found
 }
 

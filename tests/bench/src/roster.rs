@@ -1,5 +1,6 @@
-//! What a member of `agents:discovery` has been told of the others: counted by scanning, for in a large crowd each is told
-//! as much as all know; kept whole for a few, to be checked against the truth.
+//! What a member of `agents:discovery` has been told of the others: counted by scanning, for in a
+//! large crowd each is told as much as all know; kept whole for a few, to be checked against the
+//! truth.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +56,7 @@ impl Roster {
         if let Some(frame) = self.kept.as_mut().and_then(|frames| frames.last_mut()) {
             frame.extend_from_slice(part);
         }
+
         // Patterns that were cut: they begin in what was carried over and end in what has come.
         let carried = self.carry.len();
         if carried > 0 {
@@ -67,6 +69,7 @@ impl Roster {
             if crosses(LEAVES) {
                 self.has_leaves = true;
             }
+
             if crosses(META) {
                 *(if self.has_leaves {
                     &mut self.went
@@ -74,8 +77,10 @@ impl Roster {
                     &mut self.came
                 }) += 1;
             }
+
             self.carry = seam;
         }
+
         let count = |bytes: &[u8]| memmem::find_iter(bytes, META).count();
         match memmem::find(part, LEAVES) {
             Some(at) if !self.has_leaves => {
@@ -86,6 +91,7 @@ impl Roster {
             _ if self.has_leaves => self.went += count(part),
             _ => self.came += count(part),
         }
+
         if part.len() >= CARRY_BYTES {
             self.carry.clear();
             self.carry
@@ -117,6 +123,7 @@ impl Roster {
             );
             self.joined += 1;
         }
+
         self.told += (self.came + self.went) as u64;
         self.came = 0;
         self.went = 0;
@@ -133,6 +140,7 @@ impl Roster {
         let Some(frames) = &self.kept else {
             return false;
         };
+
         let mut present: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for frame in frames.iter().filter(|frame| !frame.is_empty()) {
             let message: Value = serde_json::from_slice(frame).unwrap();
@@ -154,6 +162,7 @@ impl Roster {
                             "told of one twice"
                         );
                     }
+
                     for (key, reference) in metas(&payload["leaves"]) {
                         let left = present
                             .get_mut(&key)
@@ -167,6 +176,7 @@ impl Roster {
                 _ => {}
             }
         }
+
         assert!(
             present.values().all(|references| references.len() == 1),
             "more metas than sockets"
@@ -234,6 +244,7 @@ mod tests {
                 .collect();
             format!("{{{}}}", entries.join(","))
         };
+
         let topic = r#"["1",null,"agents:discovery""#;
         let bytes = [
             r#"["1","1","agents:discovery","phx_reply",{"response":{},"status":"ok"}]"#.to_owned(),
@@ -251,6 +262,7 @@ mod tests {
         .iter()
         .flat_map(|text| server_frame(text))
         .collect::<Vec<u8>>();
+
         for size in 1..bytes.len() {
             let mut roster = Roster::checked();
             let frames: u64 = bytes.chunks(size).map(|part| roster.feed(part)).sum();

@@ -1,4 +1,5 @@
-//! What comes on a connection, counted without being understood: WebSocket frames, and answers to HTTP requests.
+//! What comes on a connection, counted without being understood: WebSocket frames, and answers to
+//! HTTP requests.
 
 /// Bytes that say what a message is.
 const HEAD_BYTES: usize = 160;
@@ -29,6 +30,7 @@ impl FrameReader {
                 bytes = &bytes[take..];
                 continue;
             }
+
             // Frames mostly begin whole: their header is read in place.
             if self.header.is_empty() && bytes.len() >= 10 {
                 let (length, header) = frame_length(bytes).unwrap_or((0, 2));
@@ -43,6 +45,7 @@ impl FrameReader {
                 self.header.clear();
                 self.body_left = length;
             }
+
             if self.body_left == 0 {
                 on_part(&[], true);
             }
@@ -121,12 +124,14 @@ impl Counts for AnswerCounter {
                 answers += u64::from(self.body_left == 0);
                 continue;
             }
+
             let before = self.head.len();
             self.head.extend_from_slice(bytes);
             let from = before.saturating_sub(3);
             let Some(at) = memchr::memmem::find(&self.head[from..], b"\r\n\r\n") else {
                 break;
             };
+
             let end = from + at + 4;
             bytes = &bytes[end - before..];
             self.head.truncate(end);
@@ -136,11 +141,13 @@ impl Counts for AnswerCounter {
                 "refused: {head}{}",
                 String::from_utf8_lossy(bytes)
             );
+
             let length = head.split("content-length: ").nth(1).expect("a length");
             self.body_left = length.split("\r\n").next().unwrap().parse().unwrap();
             self.head.clear();
             answers += u64::from(self.body_left == 0);
         }
+
         answers
     }
 }

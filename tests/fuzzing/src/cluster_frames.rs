@@ -5,8 +5,8 @@ use muster_protocol::cluster::Message;
 use muster_protocol::cluster::frame::Frame;
 use muster_protocol::cluster::session::{Bounds, Session};
 
-/// A frame that is taken is the same when it is written again; so are its messages; a session takes it without growing,
-/// and only if it is the next.
+/// A frame that is taken is the same when it is written again; so are its messages; a session takes
+/// it without growing, and only if it is the next.
 ///
 /// # Panics
 /// Something of that does not hold.
@@ -14,6 +14,7 @@ pub fn cluster_frames(bytes: &[u8]) {
     let Ok(frame) = Frame::decode(&bytes.to_vec().into()) else {
         return;
     };
+
     let header = &frame.header;
     let names = [
         Some(&header.cluster),
@@ -24,17 +25,20 @@ pub fn cluster_frames(bytes: &[u8]) {
     if let Ok(again) = Frame::encode(header, frame.items.as_bytes()) {
         assert_eq!(Frame::decode(&again).unwrap(), frame);
     }
+
     let items: Vec<_> = frame.items.clone().collect();
     assert_eq!(
         items.iter().map(|item| item.len() + 4).sum::<usize>(),
         frame.items.as_bytes().len()
     );
+
     for message in items.iter().filter_map(|item| Message::decode(item).ok()) {
         assert_eq!(
             Message::decode(&message.encode().unwrap()).unwrap(),
             message
         );
     }
+
     let bounds = Bounds {
         outbox_bytes_max: 4_096,
         window_bytes_max: 1_024,
@@ -42,6 +46,7 @@ pub fn cluster_frames(bytes: &[u8]) {
     };
     let mut session = Session::new(7, bounds);
     session.push("waits".into(), 8).unwrap();
+
     let waiting = session.waiting_bytes();
     let is_next = header.number == 1 && header.peer_epoch == 7;
     let taken = session.receive(frame.clone());

@@ -19,7 +19,8 @@ const BOUNDS: Bounds = Bounds {
     name_bytes_max: 64,
 };
 
-/// What presence makes of messages of another node, whatever they are: each is preceded by its length, two bytes.
+/// What presence makes of messages of another node, whatever they are: each is preceded by its
+/// length, two bytes.
 pub fn presence_messages(data: &[u8]) {
     let [me, peer] = ["me", "peer"].map(|name| NodeKey {
         name: name.into(),
@@ -27,10 +28,12 @@ pub fn presence_messages(data: &[u8]) {
     });
     let mut node = Replicas::new(&me, BOUNDS);
     node.record(std::iter::empty());
+
     for n in 0..4 {
         let id = EntryId::new(&"topic".into(), &"own".into(), n);
         node.put(id, std::sync::Arc::new(own(n)));
     }
+
     node.up(&peer, &mut Outcome::default());
     let own = (node.own().version(), node.own().hash());
     let mut told = BTreeMap::new();
@@ -43,6 +46,7 @@ pub fn presence_messages(data: &[u8]) {
         let Ok(message) = Message::decode(bytes) else {
             continue;
         };
+
         assert_eq!(
             Message::decode(&message.encode().unwrap()).unwrap(),
             message
@@ -50,6 +54,7 @@ pub fn presence_messages(data: &[u8]) {
         let Message::Presence(message) = message else {
             continue;
         };
+
         let mut out = Outcome::default();
         node.receive(&peer, message, &mut out);
         assert!(out.messages.len() <= BOUNDS.answer_pieces_max);
@@ -57,6 +62,7 @@ pub fn presence_messages(data: &[u8]) {
             assert_eq!(to, peer);
             assert!(message.bytes() <= 64 + BOUNDS.piece_bytes_max);
         }
+
         for change in out.changes {
             match change.meta {
                 Some(meta) => {
@@ -70,6 +76,7 @@ pub fn presence_messages(data: &[u8]) {
                 }
             }
         }
+
         let known = node.of(&peer).unwrap();
         assert!(
             known.iter().eq(told.iter()),
@@ -77,6 +84,7 @@ pub fn presence_messages(data: &[u8]) {
         );
         assert!(known.len() <= BOUNDS.entries_max && known.bytes() <= BOUNDS.entries_bytes_max);
         assert_eq!((node.own().version(), node.own().hash()), own);
+
         // Clients can read it.
         topic.flush();
         serde_json::from_slice::<serde_json::Value>(topic.snapshot().as_bytes()).unwrap();
@@ -84,6 +92,7 @@ pub fn presence_messages(data: &[u8]) {
             node.push(&mut Outcome::default());
         }
     }
+
     let mut out = Outcome::default();
     node.down(&peer, &mut out);
     assert_eq!(out.changes.len(), told.len(), "all goes with it");

@@ -16,6 +16,7 @@ pub fn connection(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
+
     let mut lines = text.splitn(6, '\n');
     let mut line = || lines.next().unwrap_or_default();
     query(line());
@@ -34,6 +35,7 @@ fn query(text: &str) {
         );
         return;
     };
+
     let mut segments = Vec::new();
     write(&params, &mut String::new(), 1, &mut segments);
     assert!(segments.len() <= SEGMENTS_MAX);
@@ -43,15 +45,18 @@ fn query(text: &str) {
         Ok(params.clone()),
         "written anew as {written}"
     );
+
     let taken = text
         .split('&')
         .filter(|segment| !segment.is_empty())
         .take(SEGMENTS_MAX);
+
     for (name, _) in taken.filter_map(|segment| segment.split_once('=')) {
         if name.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             assert!(params.get(name).is_some(), "{name} was there");
         }
     }
+
     // What is appended to a list replaces nothing in it.
     let list = params
         .iter()
@@ -79,6 +84,7 @@ fn write(params: &Params, prefix: &mut String, level: usize, out: &mut Vec<Strin
         } else {
             prefix.push_str(&format!("%5B{}%5D", percent(name)));
         }
+
         match value {
             Param::Text(text) => out.push(format!("{prefix}={}", percent(text))),
             Param::Map(inner) => write(inner, prefix, level + 1, out),
@@ -108,6 +114,7 @@ fn subprotocols(header: &str) {
         .iter()
         .filter_map(|entry| entry.strip_prefix("base64url.bearer.phx."))
         .collect();
+
     let offers_phoenix = entries.contains(&"phoenix");
     match handshake::subprotocol([header].into_iter()) {
         Ok(found) => {
@@ -116,6 +123,7 @@ fn subprotocols(header: &str) {
                 assert_eq!(found.token, None, "one token, or none");
                 return;
             };
+
             // One text has one spelling, padding aside.
             let token = found.token.expect("the one token");
             assert_eq!(
@@ -125,6 +133,7 @@ fn subprotocols(header: &str) {
         }
         Err(_) => assert!(!entries.is_empty() && (!offers_phoenix || tokens.len() == 1)),
     }
+
     for encoded in [STANDARD.encode(header), STANDARD_NO_PAD.encode(header)] {
         let offer = format!("phoenix, base64url.bearer.phx.{encoded}");
         let found = handshake::subprotocol([offer.as_str()].into_iter()).expect("a token");
@@ -143,6 +152,7 @@ fn origins(origin: &str, pattern: &str) {
     let Ok(read) = OriginPattern::parse(pattern) else {
         return;
     };
+
     let policy = OriginPolicy::Only(vec![read]);
     assert!(policy.allows(None), "a client that is no browser");
     assert!(!policy.allows(Some("null")));
@@ -152,6 +162,7 @@ fn origins(origin: &str, pattern: &str) {
             "{pattern} does not allow itself"
         );
     }
+
     // Ports are digits: other readers would take a sign for something else.
     let (_, authority) = pattern
         .split_once("//")
@@ -160,6 +171,7 @@ fn origins(origin: &str, pattern: &str) {
     if let Some((_, port)) = after_host.split_once(':') {
         assert!(port.bytes().all(|byte| byte.is_ascii_digit()), "{pattern}");
     }
+
     if policy.allows(Some(origin)) {
         let host = authority
             .strip_prefix("*.")

@@ -37,18 +37,21 @@ pub fn parts(json: &Json, limits: &Limits) {
         else {
             continue;
         };
+
         let chunk = log.append(new, Timestamp::default());
         let header = Header::of(&chunk.body);
         assert!(
             header.restart.is_none() && PartKind::OF_WORKERS.contains(&header.kind),
             "a worker forges nothing"
         );
+
         kept.prepend_to(&chunk.body)
             .parse::<Json>()
             .expect("a spliced body is JSON");
         kept.add(&chunk);
         fold.add(&chunk);
     }
+
     assert!(
         fold.into_ended(Some(json))
             .is_sorted_by_key(|part| part.seq)

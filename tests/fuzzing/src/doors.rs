@@ -63,7 +63,8 @@ fn exchanges(turn: Turn, is_of_end_user: bool) -> [Exchange; 5] {
     ]
 }
 
-/// Whatever a door accepts can be relayed in every protocol, and an end user's request has no instruction or result.
+/// Whatever a door accepts can be relayed in every protocol, and an end user's request has no
+/// instruction or result.
 pub fn door_requests(bytes: &[u8]) {
     let parts: Vec<Part> = serde_json::from_str(WAITING).unwrap();
     let open = open_questions(&parts);
@@ -71,9 +72,11 @@ pub fn door_requests(bytes: &[u8]) {
         let _any = call.answers(&open, Respondent::Client);
         relay(&call.turn());
     }
+
     let Ok(body) = Object::read(bytes, DEPTH_MAX) else {
         return;
     };
+
     assert_eq!(Object::read(&body.encode(), DEPTH_MAX).as_ref(), Ok(&body));
     match ai_sdk::request::Request::read(&body).map(|request| request.action) {
         Ok(ai_sdk::request::Action::Send(last)) => relay_last(*last),
@@ -83,6 +86,7 @@ pub fn door_requests(bytes: &[u8]) {
         }
         Err(_) => {}
     }
+
     if let Ok(run) = ag_ui::request::Run::read(&body) {
         assert!(
             run.answer(&open[0])
@@ -90,6 +94,7 @@ pub fn door_requests(bytes: &[u8]) {
         );
         run.new_message().into_iter().flatten().for_each(relay_last);
     }
+
     if let Ok(request) = openai::request::Request::read(&body) {
         assert!(
             request
@@ -101,9 +106,11 @@ pub fn door_requests(bytes: &[u8]) {
         );
         request.task(true).iter().for_each(relay);
     }
+
     if let Ok(Some(mut references)) = responses::references::References::find(&body) {
         let _any = references.resolve(&task(), &Output::default());
     }
+
     if let Ok(request) = responses::request::Request::read(&body) {
         let _any = request.with_history(&task(), &parts);
         for answer in request
@@ -116,9 +123,11 @@ pub fn door_requests(bytes: &[u8]) {
                     && asked.takes(answer.value.as_ref().unwrap()))
             );
         }
+
         request.first_turn(true).iter().for_each(relay);
         relay(&request.later_turn(false, None));
     }
+
     let _any = mcp::elicited(&open[1], &body, |_| false);
     mcp::Arguments::read(&body)
         .iter()
@@ -135,6 +144,7 @@ fn relay(request: &TurnRequest) {
         let Ok((input, _)) = request.read(is_trusted, &Limits::default()) else {
             continue;
         };
+
         let turn = Json::of(&Object::of(Some(&Json::of(&input))).with("id", &TASK))
             .parse()
             .expect("a turn can be read back");
@@ -165,7 +175,8 @@ fn read(decoder: Box<dyn Decoder>, bytes: &[u8], step: usize) -> (Vec<Part>, Out
     (parts, outcome)
 }
 
-/// A response means the same however it is cut, a node takes its parts, and every door and relay can write them.
+/// A response means the same however it is cut, a node takes its parts, and every door and relay
+/// can write them.
 pub fn relay_responses(bytes: &[u8]) {
     let decoders = || exchanges(turn(Vec::new()), false).map(|(_, decoder)| decoder);
     for (whole, cut) in decoders().into_iter().zip(decoders()) {
@@ -174,6 +185,7 @@ pub fn relay_responses(bytes: &[u8]) {
         let sent = chunks(decoded.0);
         let mut log = StreamLog::default();
         let mut stream = Vec::new();
+
         // Twice, for a restart between them.
         for (attempt, fields) in [1, 2]
             .into_iter()
@@ -192,6 +204,7 @@ pub fn relay_responses(bytes: &[u8]) {
                 Timestamp::default(),
             ));
         }
+
         exchanges(turn(follow_at_all_doors(&stream).parts().to_vec()), false);
     }
 }
@@ -208,6 +221,7 @@ fn follow_at_all_doors(stream: &[Chunk]) -> Output {
         a2a::encoder::TaskEncoder::new(Json::null(), view, Flow::End),
         stream,
     );
+
     follow(
         openai::encoder::CompletionEncoder::new(
             &openai::request::Request::read(&body).unwrap(),
@@ -217,6 +231,7 @@ fn follow_at_all_doors(stream: &[Chunk]) -> Output {
         ),
         stream,
     );
+
     follow(
         ag_ui::encoder::RunEncoder::new(
             &ag_ui::request::Run::read(&body).unwrap(),
@@ -226,6 +241,7 @@ fn follow_at_all_doors(stream: &[Chunk]) -> Output {
         ),
         stream,
     );
+
     let head = responses::head::Head::of(&task(), 0);
     follow(
         responses::encoder::ResponseEncoder::new(head, None, true),

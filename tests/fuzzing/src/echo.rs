@@ -1,5 +1,5 @@
-//! A refusal names the field and what it must be, and never repeats what was sent: that may be a secret in the wrong
-//! place.
+//! A refusal names the field and what it must be, and never repeats what was sent: that may be a
+//! secret in the wrong place.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 
@@ -10,7 +10,8 @@ const NUMBER: &str = "918273645546372819";
 /// Strings and numbers of one text that are tried.
 const TRIED_MAX: usize = 12;
 
-/// Puts the marker in the place of each string and number of a JSON text, and looks for it in what is refused.
+/// Puts the marker in the place of each string and number of a JSON text, and looks for it in what
+/// is refused.
 pub fn never_echoes(text: &str, read: impl Fn(&str) -> Option<Refusal>) {
     for (from, to) in tokens(text).into_iter().take(TRIED_MAX) {
         let new = if text[from..].starts_with('"') {
@@ -23,6 +24,7 @@ pub fn never_echoes(text: &str, read: impl Fn(&str) -> Option<Refusal>) {
             check(&refusal);
         }
     }
+
     if let Some(refusal) = read(text) {
         is_sound(&refusal);
     }
@@ -38,7 +40,8 @@ pub fn check(refusal: &Refusal) {
     is_sound(refusal);
 }
 
-/// That a refusal can be told: it is of the client's making, short, and its answer is one line of JSON with its reason.
+/// That a refusal can be told: it is of the client's making, short, and its answer is one line of
+/// JSON with its reason.
 pub fn is_sound(refusal: &Refusal) {
     assert!(
         (400..500).contains(&refusal.code.http_status()),
@@ -48,6 +51,7 @@ pub fn is_sound(refusal: &Refusal) {
     let response = refusal.response();
     assert!(response.as_bytes().len() < 1_024, "{refusal:?}");
     assert!(!response.as_str().contains(['\n', '\r']));
+
     let told: serde_json::Value = response.parse().unwrap();
     assert_eq!(told["reason"], refusal.code.reason());
     assert_eq!(told["field"].as_str(), refusal.field.as_deref());
@@ -80,10 +84,12 @@ fn tokens(text: &str) -> Vec<(usize, usize)> {
                 continue;
             }
         }
+
         if text.is_char_boundary(at) {
             found.push((from, at));
         }
     }
+
     found
 }
 

@@ -19,21 +19,25 @@ enum Seen {
     Broken(ProtocolError),
 }
 
-/// The first byte chooses the limits and how the rest is cut; the rest is the stream, and the payload of frames that
-/// are made here.
+/// The first byte chooses the limits and how the rest is cut; the rest is the stream, and the
+/// payload of frames that are made here.
 pub fn websocket_frames(data: &[u8]) {
     let Some((&shape, stream)) = data.split_first() else {
         return;
     };
+
     let limits = DecoderLimits {
         message_bytes_max: 16 << usize::from(shape & 7),
         fragments_max: 1 + usize::from(shape >> 3 & 3),
     };
     let whole = run(stream, stream.len().max(1), limits);
-    // However the network cuts the stream, the messages, the error and what is waited for are the same.
+
+    // However the network cuts the stream, the messages, the error and what is waited for are the
+    // same.
     for step in [1, 2 + usize::from(shape >> 5)] {
         assert_eq!(run(stream, step, limits), whole, "cut every {step} bytes");
     }
+
     comes_back(shape, stream);
     server_frame(stream);
 }
@@ -50,6 +54,7 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
             .take(WEBSOCKET_HEADER_BYTES_MAX)
             .copied()
             .collect();
+
         let (consumed, what) = match decoder.decode(&mut pending, limits) {
             Ok(Decoded::Incomplete { need }) => {
                 assert!(need > here, "it waits for what it has");
@@ -62,6 +67,7 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
                     seen.push(Seen::Waits(here, need));
                     return seen;
                 };
+
                 pending.extend_from_slice(more);
                 continue;
             }
@@ -92,6 +98,7 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
                 return seen;
             }
         };
+
         assert!(
             0 < consumed && consumed <= here,
             "{consumed} bytes were taken of {here}"
@@ -116,6 +123,7 @@ pub fn client_frame(first: u8, mask: [u8; 4], payload: &[u8]) -> Vec<u8> {
             frame.extend_from_slice(&(long as u64).to_be_bytes());
         }
     }
+
     frame.extend_from_slice(&mask);
     frame.extend(
         payload
@@ -142,12 +150,14 @@ fn comes_back(shape: u8, payload: &[u8]) {
     } else {
         0x2
     };
+
     let at = payload.len() * usize::from(shape) / 256;
     let whole = run(
         &client_frame(0x80 | opcode, mask, payload),
         usize::MAX,
         limits,
     );
+
     let parts = [
         client_frame(opcode, mask, &payload[..at]),
         client_frame(0x89, mask, &[shape]),
@@ -158,12 +168,14 @@ fn comes_back(shape: u8, payload: &[u8]) {
     assert_eq!(whole.first(), Some(&wanted));
     assert_eq!(parts[..2], [Seen::Fragment, Seen::Ping(vec![shape])]);
     assert_eq!(parts.get(2), Some(&wanted));
+
     // One byte less allowed, and it is too large: the bound is that of the message, not of a frame.
     if let Some(less) = payload.len().checked_sub(1) {
         let limits = DecoderLimits {
             message_bytes_max: less,
             ..limits
         };
+
         for frames in [
             client_frame(0x80 | opcode, mask, payload),
             client_frame(opcode, mask, payload),
@@ -177,7 +189,8 @@ fn comes_back(shape: u8, payload: &[u8]) {
     }
 }
 
-/// A server's frame is its header and the payload, and the header says how long that is in the shortest form.
+/// A server's frame is its header and the payload, and the header says how long that is in the
+/// shortest form.
 fn server_frame(payload: &[u8]) {
     let built = encoder::frame(Opcode::Binary, payload);
     let mut written = Vec::new();

@@ -15,9 +15,11 @@ pub fn hosted(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
+
     if let Some(class) = names::class(text) {
         assert!(!class.contains(['/', '_']));
     }
+
     let is_read_again = |value: Json| {
         assert_eq!(
             client::read(client::state(&value).as_str()),
@@ -27,6 +29,7 @@ pub fn hosted(data: &[u8]) {
             })
         );
     };
+
     match client::read(text) {
         Some(ClientFrame::Write { value, .. }) => is_read_again(value),
         Some(ClientFrame::Call { id, args, .. }) => {
@@ -38,6 +41,7 @@ pub fn hosted(data: &[u8]) {
         }
         Some(ClientFrame::Resume { .. }) | None => {}
     }
+
     match frame::read(text, Sizes::OF_OLDER_NODES) {
         Ok(FromHost::Of(_, InstanceFrame::State { value, .. })) => is_read_again(value),
         Ok(FromHost::Of(_, InstanceFrame::Ask(_, HostRequest::Store(Command::Schedule(wish))))) => {
@@ -48,6 +52,7 @@ pub fn hosted(data: &[u8]) {
             ) else {
                 return;
             };
+
             assert_eq!(Json::of(&timer).parse::<Timer>().unwrap().at, timer.at);
             assert!(timer.pause_after_ms(100) <= 3_600_000);
             let at = timer.at;

@@ -1,13 +1,16 @@
 //! What must hold of every parser of bytes that others send, whatever the bytes are.
 //!
-//! Each target is a function over bytes that panics when something does not hold. The fuzzer (`tests/fuzz`, by
-//! `scripts/fuzz`) looks for such bytes; the ordinary tests run every file of the corpora through the same functions.
-//! A new parser gets a target here, an entry in [`TARGETS`], a binary in `tests/fuzz` and a corpus.
+//! Each target is a function over bytes that panics when something does not hold. The fuzzer
+//! (`tests/fuzz`, by `scripts/fuzz`) looks for such bytes; the ordinary tests run every file of the
+//! corpora through the same functions. A new parser gets a target here, an entry in [`TARGETS`], a
+//! binary in `tests/fuzz` and a corpus.
 //!
 //! # Layout
 //! * [`frames`]: WebSocket; [`phoenix`]: messages; [`connection`]: what opens a connection
-//! * [`longpoll`]: what clients that poll post; [`realtime`]: frames at `/v1`; [`hosted`]: at `/agents`, and of hosts
-//! * [`values`]: JSON, and what is written as text; [`payloads`]: what channels take; [`lines`]: many chunks
+//! * [`longpoll`]: what clients that poll post; [`realtime`]: frames at `/v1`; [`hosted`]: at
+//!   `/agents`, and of hosts
+//! * [`values`]: JSON, and what is written as text; [`payloads`]: what channels take; [`lines`]:
+//!   many chunks
 //! * [`cluster_frames`], [`cluster_presence`]: what nodes tell each other
 //! * [`doors`]: the requests of other protocols' clients, and the responses of their servers
 //! * `node`: REST, MCP, configuration

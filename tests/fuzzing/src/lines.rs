@@ -2,7 +2,8 @@
 
 use muster_protocol::streams::lines::{Lines, TooLong};
 
-/// The first byte says how large the parts are in which the rest arrives, and how long a line may be.
+/// The first byte says how large the parts are in which the rest arrives, and how long a line may
+/// be.
 pub fn chunk_lines(data: &[u8]) {
     let Some((first, text)) = data.split_first() else {
         return;
@@ -26,6 +27,7 @@ fn in_parts(text: &[u8], part_bytes: usize, bytes_max: usize) -> Read {
             Some(part) => lines.push(part),
             None => lines.end(),
         }
+
         loop {
             match lines.next(bytes_max) {
                 Ok(Some((number, line))) => found.push((number, line.to_vec())),
@@ -33,8 +35,10 @@ fn in_parts(text: &[u8], part_bytes: usize, bytes_max: usize) -> Read {
                 Err(TooLong) => return (found, Some(lines.number())),
             }
         }
+
         assert!(lines.unread_bytes() <= bytes_max, "what is kept is bounded");
     }
+
     (found, None)
 }
 
@@ -54,5 +58,6 @@ fn at_once(text: &[u8], bytes_max: usize) -> Read {
             found.push((number, line.to_vec()));
         }
     }
+
     (found, None)
 }

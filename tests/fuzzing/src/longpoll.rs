@@ -19,7 +19,8 @@ pub fn longpoll(data: &[u8]) {
     }
 }
 
-/// What is read is within the bound, ends with the first error, and is the same when it is posted as it was read.
+/// What is read is within the bound, ends with the first error, and is the same when it is posted
+/// as it was read.
 fn posted(form: BodyForm, body: &[u8]) {
     let mut messages = PostedMessages::new(form, body, MESSAGE_BYTES_MAX);
     let mut again = Vec::new();
@@ -48,12 +49,14 @@ fn posted(form: BodyForm, body: &[u8]) {
                 continue;
             }
         }
+
         again.extend_from_slice(if form == BodyForm::Lines {
             b"\r\n"
         } else {
             b""
         });
     }
+
     assert!(messages.next().is_none());
     assert!(
         form == BodyForm::Lines || read.len() <= 1,
@@ -70,6 +73,7 @@ fn tokens(query: &str) {
         assert_eq!(rest, query);
         return;
     };
+
     let shown = format!("token={}", token.reveal());
     assert!(
         query.split('&').any(|segment| segment == shown),

@@ -91,6 +91,7 @@ pub fn request_bodies(data: &[u8]) {
     let Some((&chosen, body)) = data.split_first() else {
         return;
     };
+
     let limits = Limits::default();
     let read = BODIES[usize::from(chosen) % BODIES.len()];
     let said = std::str::from_utf8(body);
@@ -109,6 +110,7 @@ pub fn request_bodies(data: &[u8]) {
             echo::is_sound(&refusal);
         }
     }
+
     let Ok(text) = said else { return };
     never_echoes(text, |text| read(text.as_bytes(), &limits).err());
     query(QUERIES[usize::from(chosen) % QUERIES.len()], text);
@@ -124,6 +126,7 @@ fn query(read: QueryReader, text: &str) {
     {
         echo::is_sound(&refusal);
     }
+
     for (at, _) in line.match_indices('=').take(8) {
         let end = line[at..].find('&').map_or(line.len(), |end| at + end);
         for marked in [
@@ -149,6 +152,7 @@ fn tool_arguments(text: &str) {
             .and_then(|chunk| chunk.into_chunk(None, &limits))
             .err()
     });
+
     never_echoes(text, |text| read_object::<arguments::ListTasks>(text).err());
     never_echoes(text, |text| read_object::<outcome::Completion>(text).err());
     never_echoes(text, |text| read_object::<outcome::Failure>(text).err());
@@ -165,6 +169,7 @@ pub fn mcp_messages(data: &[u8]) {
     let Some((&chosen, body)) = data.split_first() else {
         return;
     };
+
     let generation = if chosen & 1 == 0 {
         McpGeneration::Sessions
     } else {
@@ -192,6 +197,7 @@ pub fn mcp_messages(data: &[u8]) {
                 same_text.is_none_or(|again| again == text),
                 "what is clean stays"
             );
+
             let value: Value = serde_json::from_str(text).expect("every reader takes it");
             assert_eq!(value["jsonrpc"], "2.0");
             assert_eq!(kind == Kind::Initialize, value["method"] == "initialize");
@@ -208,12 +214,13 @@ pub fn mcp_messages(data: &[u8]) {
     }
 }
 
-/// Parts, separated by NUL: the file; then `NAME=value` for variables and `name=value` for flags; then addresses as
-/// proxies write them.
+/// Parts, separated by NUL: the file; then `NAME=value` for variables and `name=value` for flags;
+/// then addresses as proxies write them.
 pub fn config(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
+
     let mut parts = text.splitn(4, '\0');
     let mut part = || parts.next().unwrap_or_default();
     let file = part();
@@ -229,6 +236,7 @@ pub fn config(data: &[u8]) {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect()
     };
+
     let environment = pairs(environment);
     let flags = pairs(flags);
     match combine(Some(("file", file)), &environment, &flags) {
@@ -244,12 +252,14 @@ fn is_usable(config: &Config, hops: &str) {
             .origin_policy()
             .is_ok_and(|policy| policy.allows(None))
     );
+
     // What `muster config` prints is a file that gives the same.
     let printed = toml::to_string(config).expect("a configuration can be printed");
     assert_eq!(
         combine(Some(("printed", &printed)), &[], &[]).as_ref(),
         Ok(config)
     );
+
     for rate in [
         config.limits.connects_per_ip,
         config.limits.chunks_per_stream,
@@ -258,6 +268,7 @@ fn is_usable(config: &Config, hops: &str) {
         assert_eq!(bucket.take(rate, 1, 0), Ok(()), "the first is let in");
         assert!(bucket.remaining(rate, u64::MAX) >= rate.burst.saturating_sub(1));
     }
+
     let limits = &config.limits;
     for places in [
         limits.connections_max,
@@ -267,6 +278,7 @@ fn is_usable(config: &Config, hops: &str) {
         // What a semaphore of tokio counts, above which it panics.
         assert!((1..=usize::MAX >> 3).contains(&places));
     }
+
     assert!(
         config.accounts.session_ttl_ms > 0,
         "a session is over before it is had"
@@ -276,6 +288,7 @@ fn is_usable(config: &Config, hops: &str) {
     if let Ok(value) = hops.parse() {
         headers.insert("x-forwarded-for", value);
     }
+
     let peer = "10.0.0.1".parse().expect("an address");
     let client = client_address(peer, &headers, &trusted);
     assert!(

@@ -28,6 +28,7 @@ pub fn channel_payloads(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
+
     let limits = Limits::default();
     if deeper_than(data, limits.json_depth_max) {
         return;
@@ -35,6 +36,7 @@ pub fn channel_payloads(data: &[u8]) {
     let Ok(json) = serde_json::from_str::<Json>(text) else {
         return;
     };
+
     let text = json.as_str();
     view(text);
     cursor(text);
@@ -60,6 +62,7 @@ fn work(text: &str, limits: &Limits) {
             .and_then(|said| said.read(limits))
             .err()
     });
+
     never_echoes(text, |text| {
         read_object::<Renewal>(text)
             .and_then(|said| said.read(limits))
@@ -70,6 +73,7 @@ fn work(text: &str, limits: &Limits) {
             .and_then(|said| said.read(limits))
             .err()
     });
+
     never_echoes(text, |text| {
         read_object(text)
             .and_then(|said| QueueRecord::requested(&said, None, Timestamp::default()))
@@ -85,6 +89,7 @@ fn task_channel(text: &str, limits: &Limits) {
     never_echoes(text, |text| on_channel::read_error(text).err());
     never_echoes(text, |text| on_channel::read_reason(text).err());
     never_echoes(text, |text| on_channel::read_chunk(text, limits).err());
+
     let read = |text: &str| on_channel::read_chunk(text, limits).map(|sent| sent.behind(None));
     if let Ok(chunk) = read(text) {
         assert!(chunk.bytes.len() <= limits.task_channel_chunk_bytes_max && chunk.seq <= SEQ_MAX);
@@ -112,14 +117,17 @@ fn negotiation(text: &str, limits: &Limits) {
         assert!(request.signature.is_none() || id.is_some());
         assert!(request.to_agent_id.is_none_or(|to| other == Some(to)));
     }
+
     never_echoes(text, |text| read_object::<OfferRequest>(text).err());
     never_echoes(text, |text| read_object::<AcceptRequest>(text).err());
     never_echoes(text, |text| {
         let request: RejectRequest = read_object(text).ok()?;
         check_reason(request.reason.as_deref(), limits).err()
     });
+
     if let Ok(document) = agreement::read(text) {
-        // Whatever it says, it holds or it does not; and it does not hold of a server that has never signed.
+        // Whatever it says, it holds or it does not; and it does not hold of a server that has
+        // never signed.
         let stranger = ServerKey::from_seed([9; 32]).public();
         assert!(document.verify(Some(&stranger)).is_err() || document.verify(None).is_ok());
     }
@@ -138,6 +146,7 @@ fn view(text: &str) {
         }
         return;
     };
+
     let plain = View::parse(&Value::Object(fields.clone()).to_string());
     match fields.get("presence") {
         None | Some(Value::Null) => assert_eq!(plain, Ok(View::Full)),
@@ -146,10 +155,12 @@ fn view(text: &str) {
         Some(Value::Object(_)) => assert!(matches!(plain, Err(_) | Ok(View::Some(_)))),
         Some(_) => assert!(plain.is_err()),
     }
+
     // What is not understood must not be taken for the wish to be told of everybody.
     if let Ok(View::Full) = View::parse(text) {
         assert_eq!(plain, Ok(View::Full), "{text}");
     }
+
     let facts = Facts {
         capabilities: vec!["code".into()],
         reputation: 2.5,
@@ -200,13 +211,16 @@ fn chunk(text: &str, limits: &Limits) {
     let Ok(request) = read_chunk(text) else {
         return;
     };
+
     if let Ok(task) = request.task() {
         assert!(text.contains(&task.to_string()) || text.contains('\\'));
     }
+
     let given = request.idempotency_key.is_some();
     let Ok(new) = request.into_chunk(Some("key"), limits) else {
         return;
     };
+
     assert!(new.content.text.len() <= limits.chunk_content_bytes_max);
     assert!(new.metadata.as_bytes().len() <= limits.chunk_metadata_bytes_max);
     let key = new
@@ -215,6 +229,7 @@ fn chunk(text: &str, limits: &Limits) {
         .expect("its own or the header's");
     assert!(given || key == "key");
     assert!(key.len() <= limits.idempotency_key_bytes_max && !key.chars().any(char::is_control));
+
     // Readers get what was sent, in one line of JSON.
     let mut log = StreamLog::default();
     let chunk = log.append(new.clone(), Timestamp::from_unix_ms(1));
@@ -223,12 +238,14 @@ fn chunk(text: &str, limits: &Limits) {
         (chunk.seq, log.seq_of_key(&key), log.bytes()),
         (1, Some(1), chunk.weight())
     );
+
     #[derive(serde::Deserialize)]
     struct Body {
         seq: u64,
         content: String,
         metadata: Json,
     }
+
     let body: Body = chunk.body.parse().expect("a body is JSON");
     assert_eq!(
         (body.seq, body.content, body.metadata),
@@ -243,9 +260,11 @@ fn metadata(json: &Json, limits: &Limits) {
         let new = serde_json::from_str::<Json>(text).ok()?;
         merge_metadata(&old, &new, limits).err()
     });
+
     let Ok(merged) = merge_metadata(&old, json, limits) else {
         return;
     };
+
     assert!(merged.as_bytes().len() <= limits.agent_metadata_bytes_max);
     assert!(!has_poisoned_key(&merged) && !merged.as_str().contains(['\n', '\r']));
     let fields: std::collections::BTreeMap<String, Json> = merged.parse().expect("an object");

@@ -23,6 +23,7 @@ fn text_message(version: Version, data: &[u8]) {
     let Ok(message) = std::str::from_utf8(data) else {
         return;
     };
+
     let limits = Limits::default();
     let decoded = text(version, message, &limits);
     if let Ok(inbound) = &decoded {
@@ -34,16 +35,20 @@ fn text_message(version: Version, data: &[u8]) {
         assert_eq!(parts(version, inbound), parts(version, &again));
         answers(version, inbound);
     }
-    // Where the text is JSON of the right shape, it is a message, and the fields are what any other reader finds.
+
+    // Where the text is JSON of the right shape, it is a message, and the fields are what any other
+    // reader finds.
     let Ok(value) = serde_json::from_str::<Value>(message) else {
         return;
     };
+
     let plain = value.to_string();
     let Some([join_ref, reference, topic, event]) = fields(version, &value) else {
         let refused = decoded.err().or(text(version, &plain, &limits).err());
         assert!(refused.is_some(), "{plain} has not the shape of a message");
         return;
     };
+
     let short = |json: &Value| json.to_string().len() < 200;
     if deeper_than(plain.as_bytes(), limits.json_depth_max)
         || !short(&join_ref)
@@ -51,11 +56,13 @@ fn text_message(version: Version, data: &[u8]) {
     {
         return;
     }
+
     let inbound = text(version, &plain, &limits).expect("a message");
     assert_eq!(
         (inbound.topic.as_deref(), inbound.event.as_deref()),
         (topic.as_str(), event.as_str())
     );
+
     for (json, found) in [
         (join_ref, &inbound.join_ref),
         (reference, &inbound.reference),
@@ -90,6 +97,7 @@ fn fields(version: Version, value: &Value) -> Option<[Value; 4]> {
             _ => return None,
         },
     };
+
     found[2..]
         .iter()
         .all(|name| name.is_null() || name.is_string())
@@ -103,9 +111,11 @@ fn is_sound(inbound: &Inbound<'_>, message: &str, limits: &Limits) {
         let raw: &RawValue = serde_json::from_str(json).expect("a ref is JSON");
         assert_eq!(Ref::from_raw(raw), *reference, "a ref has one spelling");
     }
+
     let Payload::Json(payload) = inbound.payload else {
         panic!("text has no binary payload")
     };
+
     // Borrowed: a message is not copied before it is known to be wanted.
     let inside = payload.get().as_ptr() as usize;
     let start = message.as_ptr() as usize;
@@ -114,12 +124,14 @@ fn is_sound(inbound: &Inbound<'_>, message: &str, limits: &Limits) {
         payload.get().as_bytes(),
         limits.json_depth_max
     ));
+
     let passed_on = Json::from_raw(payload);
     assert!(
         passed_on
             .parse::<Box<RawValue>>()
             .is_ok_and(|raw| raw.get() == passed_on.as_str())
     );
+
     assert!(!passed_on.as_str().contains(['\n', '\r']));
     // A connection without joins has an answer to all of them.
     let session: Session<()> = Session::default();
@@ -137,6 +149,7 @@ fn written(version: Version, inbound: &Inbound<'_>) -> String {
     let Payload::Json(payload) = inbound.payload else {
         panic!("text has no binary payload")
     };
+
     let mut topic = Vec::new();
     let mut event = Vec::new();
     name(&mut topic, inbound.topic.as_deref());
@@ -183,7 +196,9 @@ fn answers(version: Version, inbound: &Inbound<'_>) {
             Some(refs.1.as_json().len() + 1)
         }
     };
-    // A ref may hold any JSON, and so this key; the last one is no further left than the message's own.
+
+    // A ref may hold any JSON, and so this key; the last one is no further left than the message's
+    // own.
     assert!(reference.is_some_and(|length| length <= refs.1.as_json().len() + 1));
 }
 
@@ -207,11 +222,13 @@ fn binary_message(data: &[u8], limits: &Limits) {
         as_text,
         "V1 in bytes is text"
     );
+
     let names = || -> Option<Vec<&str>> {
         let (head, mut rest) = data.split_at_checked(5)?;
         if head[0] != 0 {
             return None;
         }
+
         let mut names = Vec::new();
         for length in &head[1..] {
             let (name, tail) = rest.split_at_checked(usize::from(*length))?;
@@ -220,6 +237,7 @@ fn binary_message(data: &[u8], limits: &Limits) {
         }
         Some(names)
     };
+
     let names = names();
     let bound = |name: &str| name.len() <= limits.ref_bytes_max;
     let fits = names
@@ -230,9 +248,11 @@ fn binary_message(data: &[u8], limits: &Limits) {
     let (Ok(inbound), Some(names)) = (decoded, names) else {
         return;
     };
+
     let Payload::Binary(payload) = inbound.payload else {
         panic!("a binary push has data")
     };
+
     let found = [
         inbound.join_ref.to_binary_text(),
         inbound.reference.to_binary_text(),
@@ -242,8 +262,10 @@ fn binary_message(data: &[u8], limits: &Limits) {
         [inbound.topic.as_deref(), inbound.event.as_deref()],
         [Some(names[2]), Some(names[3])]
     );
+
     let head: usize = 5 + names.iter().map(|name| name.len()).sum::<usize>();
     assert_eq!(payload, &data[head..]);
+
     // The server's forms: the lengths lead to the data.
     let join_ref = &inbound.join_ref;
     let reference = &inbound.reference;
@@ -254,6 +276,7 @@ fn binary_message(data: &[u8], limits: &Limits) {
         server_data(&out, 0, 3),
         (vec![names[0], names[2], names[3]], payload)
     );
+
     out.clear();
     encode::binary::reply(
         &mut out,
@@ -263,6 +286,7 @@ fn binary_message(data: &[u8], limits: &Limits) {
         payload,
     )
     .expect("the same");
+
     assert_eq!(
         server_data(&out, 1, 4),
         (vec![names[0], names[1], names[2], "error"], payload)

@@ -49,6 +49,7 @@ fn frames(text: &str) {
         Ok(_) => None,
         Err(problem) => Some(problem),
     };
+
     let told = frame::error(problem.unwrap_or(Problem::InternalError), id);
     let told: Value =
         serde_json::from_slice(&told).expect("a refusal is JSON, whatever it answers");
@@ -66,11 +67,13 @@ fn patterns(text: &str) {
     if let Some((channel, _)) = split_options(name) {
         assert!(name.starts_with(channel) && !channel.is_empty());
     }
+
     assert!(agent_of(name).is_none() || name[..6].eq_ignore_ascii_case("agent-"));
     let _topic = topic_of(name, true);
     let Ok(pattern) = Pattern::parse(pattern) else {
         return;
     };
+
     assert!(pattern.covers(&pattern));
     if let Ok(other) = Pattern::parse(name)
         && pattern.covers(&other)

@@ -100,6 +100,7 @@ fn is_passed_on(text: &str, json: &Json) {
         serde_json::to_string(json).expect("it is written"),
         json.as_str()
     );
+
     match (serde_json::from_str::<Value>(text), json.parse::<Value>()) {
         (Ok(before), Ok(after)) => assert_eq!(before, after),
         (Ok(_), Err(error)) => panic!("a reader is lost: {error}"),
@@ -148,9 +149,11 @@ fn nesting(json: &Json, value: &Value) {
             "{depth_max}"
         );
     }
+
     if exact <= DEPTH_MAX {
         assert_eq!(has_poisoned_key(&plain), poisoned(value));
         assert!(has_poisoned_key(json) || !poisoned(value));
+
         // Where nothing is escaped, a key is a string before a colon.
         if !json.as_str().contains('\\') {
             let spelled = ["__proto__", "constructor", "prototype"].iter().any(|key| {
@@ -171,6 +174,7 @@ pub fn names(data: &[u8]) {
         let id = TaskId::from_bytes(*bytes);
         assert_eq!(id.to_string().parse(), Ok(id));
     }
+
     if let Some((bytes, rest)) = data.split_first_chunk::<8>() {
         let time = Timestamp::from_unix_ms(i64::from_be_bytes(*bytes));
         assert_eq!(Timestamp::parse(&time.to_string()), Ok(time));
@@ -182,10 +186,12 @@ pub fn names(data: &[u8]) {
             assert_eq!(Amount::parse(&amount.to_string()), Ok(amount));
         }
     }
+
     typed_values(data);
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
+
     if let Ok(id) = text.parse::<AgentId>() {
         let written = id.to_string();
         assert_eq!(
@@ -193,12 +199,14 @@ pub fn names(data: &[u8]) {
             Ok(id),
             "an id is written in one of the forms in which it is read"
         );
+
         assert_eq!(digits(&written), digits(text), "and is the same in all");
         assert_eq!(
             serde_json::to_string(&id).expect("an id is written"),
             format!("\"{written}\"")
         );
     }
+
     amounts(text);
     times(text);
     topics(text);
@@ -220,24 +228,28 @@ fn typed_values(data: &[u8]) {
     if let Ok(valid) = std::str::from_utf8(data) {
         assert_eq!(charset::without_mark(&text), charset::without_mark(valid));
     }
+
     if let (Ok(ms), Some(former)) = (
         duration::parse_ms_or_seconds(&text),
         duration::former_ms(&text),
     ) {
         assert_eq!(ms, former, "an accepted duration keeps its meaning");
     }
+
     if let Ok(zone) = time_zone::parse(&text) {
         assert!(
             zone.iana_name()
                 .is_some_and(|name| time_zone::parse(name).is_ok())
         );
     }
+
     if let Ok(tags) = Tags::parse(&text, "tags") {
         assert_eq!(
             Tags::parse(Json::of(&tags).as_str(), "tags").ok(),
             Some(tags)
         );
     }
+
     let (schema, typed) = text.split_once('\n').unwrap_or_default();
     let schema: Value = serde_json::from_str(schema).unwrap_or_default();
     assert!(
@@ -254,15 +266,18 @@ fn amounts(text: &str) {
         exact,
         "{text}"
     );
+
     let Ok(amount) = Amount::parse(text) else {
         return;
     };
+
     assert_eq!(Amount::parse(&amount.to_string()), Ok(amount));
     let json = serde_json::to_string(&amount).expect("an amount is written");
     assert_eq!(
         serde_json::from_str::<Amount>(&json).expect("an amount is read"),
         amount
     );
+
     assert_eq!(
         serde_json::from_str::<Amount>(&format!("\"{text}\"")).expect("a string"),
         amount
@@ -275,6 +290,7 @@ fn exact_micros(text: &str) -> Option<i128> {
     if whole.is_empty() || fraction.is_empty() || fraction.len() > 6 {
         return None;
     }
+
     let mut micros = 0_i128;
     for digit in whole.chars().chain(format!("{fraction:0<6}").chars()) {
         if !digit.is_ascii_digit() {
@@ -282,6 +298,7 @@ fn exact_micros(text: &str) -> Option<i128> {
         }
         micros = (micros * 10 + i128::from(digit.to_digit(10)?)).min(i128::from(u64::MAX));
     }
+
     (micros <= i128::from(i64::MAX)).then_some(micros)
 }
 
@@ -303,11 +320,13 @@ fn topics(text: &str) {
         let Some(topic) = Topic::parse(*mount, text) else {
             continue;
         };
+
         let Some(name) = topic.name() else {
             let (_, id) = text.split_once(':').expect("a sort and an id");
             assert!(id.parse::<UserId>().is_err());
             continue;
         };
+
         let again = Topic::parse(*mount, &name).and_then(|topic| topic.name());
         assert_eq!(
             again,
@@ -328,6 +347,7 @@ fn keys(text: &str) {
                 .iter()
                 .map(|byte| format!("{byte:02x}"))
                 .collect();
+
             let bare = text.trim_end_matches('=');
             let spellings = [
                 STANDARD_NO_PAD.encode(key.as_bytes()),
@@ -340,6 +360,7 @@ fn keys(text: &str) {
             );
         }
     }
+
     let key = PublicKey::parse("iojj3XQJ8ZX9UtstPLpdcspnCb8dlBIb83SIAbQPb1w=").expect("a key");
     let refused = key
         .verify("statement", text)
@@ -355,6 +376,7 @@ fn words(text: &str) {
     ] {
         assert!(status.is_none_or(|status| status == text));
     }
+
     assert!(PricingModel::parse(text).is_none_or(|model| model.as_str() == text));
     assert!(
         Secret::presented(text)
@@ -376,6 +398,7 @@ fn words(text: &str) {
             echo::is_sound(&refusal);
         }
     }
+
     assert!(check_note(text, &limits).is_err() || !text.trim().is_empty());
     if check_did(text, &limits).is_ok() {
         assert!(
@@ -385,6 +408,7 @@ fn words(text: &str) {
                 && text.len() <= limits.did_bytes_max
         );
     }
+
     assert!(
         check_capabilities(&[text.to_owned(), text.to_owned()], &limits).is_err(),
         "each once"

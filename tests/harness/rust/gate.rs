@@ -43,6 +43,7 @@ impl Gate {
         let open: Arc<Mutex<Vec<TcpStream>>> = Arc::default();
         let its_way = way.clone();
         let its_open = open.clone();
+
         // It ends with the test, which is a process of its own.
         std::thread::spawn(move || {
             for dialled in listener.incoming().map_while(Result::ok) {
@@ -52,10 +53,12 @@ impl Gate {
                 let Ok(reached) = TcpStream::connect(("127.0.0.1", target)) else {
                     continue;
                 };
+
                 for stream in [&dialled, &reached] {
                     stream.set_nodelay(true).unwrap();
                     its_open.lock().push(stream.try_clone().unwrap());
                 }
+
                 let from = dialled.try_clone().unwrap();
                 let to = reached.try_clone().unwrap();
                 let forth_way = its_way.clone();
@@ -90,6 +93,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, way: &AtomicU8, silent: &[Way]) 
         {
             std::thread::sleep(LOOK);
         }
+
         if read == 0 || to.write_all(&buffer[..read]).is_err() {
             for stream in [&from, &to] {
                 let _ended = stream.shutdown(Shutdown::Both);

@@ -86,6 +86,7 @@ impl Node {
             Some(OPERATOR.to_owned()),
             RootCertStore::empty(),
         );
+
         let owned = |list: &[&str]| {
             list.iter()
                 .map(|item| (*item).to_owned())
@@ -114,9 +115,11 @@ impl Node {
             .args(&words[1..])
             .args(["serve", "--listen", &self.address, "--data-dir"])
             .arg(&self.folder);
+
         for setting in &self.settings {
             command.args(["--set", setting]);
         }
+
         let log = std::fs::File::options()
             .create(true)
             .append(true)
@@ -126,6 +129,7 @@ impl Node {
             .env("MUSTER_ADMIN_TOKEN", OPERATOR)
             .stdout(Stdio::null())
             .stderr(log);
+
         let child = command
             .spawn()
             .unwrap_or_else(|error| panic!("cannot run {}: {error}", words[0]));
@@ -184,6 +188,7 @@ impl Node {
             "capabilities": ["code"],
             "pricing_model": "fixed",
         });
+
         let body = json!({ "agent": agent });
         let registered = self
             .operator

@@ -21,7 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Lines a node may be ahead of its test.
 const LINES_MAX: usize = 100_000;
 
-/// Silence after which a peer is suspect. No test lasts so long, so only [`LinkNode::advance`] gets there.
+/// Silence after which a peer is suspect. No test lasts so long, so only [`LinkNode::advance`] gets
+/// there.
 const SUSPECT_AFTER_MS: u64 = 400_000;
 /// The same for a peer that is down.
 const DOWN_AFTER_MS: u64 = 600_000;
@@ -83,7 +84,8 @@ impl Links {
             .1
     }
 
-    /// Drops all that one node says to another, or lets it through again; what the other says to it gets there.
+    /// Drops all that one node says to another, or lets it through again; what the other says to it
+    /// gets there.
     pub fn shut(&self, space: &Namespace, from: &str, to: &str, is_shut: bool) {
         let change = if is_shut { "-A" } else { "-D" };
         // Whichever of the two has dialled.
@@ -115,8 +117,8 @@ impl Links {
         self.start(name, &[], &self.settings(name, peers))
     }
 
-    /// Starts a node, under another program if there is one. Unless the settings say otherwise, real silence never makes
-    /// its peers suspect or down, however busy the machine is.
+    /// Starts a node, under another program if there is one. Unless the settings say otherwise,
+    /// real silence never makes its peers suspect or down, however busy the machine is.
     #[must_use]
     pub fn start(&self, name: &str, wrapper: &[&str], settings: &[String]) -> LinkNode {
         let path = self.folder().join(format!("{name}.log"));
@@ -125,24 +127,28 @@ impl Links {
             .append(true)
             .open(&path)
             .unwrap();
+
         let binary = std::env::current_exe().unwrap();
         let binary = binary
             .parent()
             .and_then(Path::parent)
             .unwrap()
             .join("link_node");
+
         let mut words: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
         words.push(binary.display().to_string());
         words.push("cluster.heartbeat_ms=200".to_owned());
         words.push(format!("cluster.suspect_after_ms={SUSPECT_AFTER_MS}"));
         words.push(format!("cluster.down_after_ms={DOWN_AFTER_MS}"));
         words.extend_from_slice(settings);
+
         let mut command = Command::new(&words[0]);
         command
             .args(&words[1..])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log);
+
         let mut child = command.spawn().unwrap();
         let (lines, received) = sync_channel(LINES_MAX);
         let output = child.stdout.take().unwrap();
@@ -167,6 +173,7 @@ impl Links {
         for node in nodes {
             command.args(["--node", node]);
         }
+
         let output = command.output().unwrap();
         assert!(
             output.status.success(),
@@ -193,6 +200,7 @@ impl Namespace {
             added.status.success(),
             "this test needs root, for a network namespace: {error}"
         );
+
         let space = Self { name };
         space.run(&["ip", "link", "set", "lo", "up"]);
         space
@@ -228,7 +236,8 @@ impl Drop for Namespace {
     }
 }
 
-/// Speaks TLS to a port, takes whatever certificate it shows and shows none; gives what it says to these bytes.
+/// Speaks TLS to a port, takes whatever certificate it shows and shows none; gives what it says to
+/// these bytes.
 #[must_use]
 pub fn tls_without_trust(port: u16, bytes: &[u8]) -> Vec<u8> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -238,11 +247,13 @@ pub fn tls_without_trust(port: u16, bytes: &[u8]) -> Vec<u8> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Anybody(provider)))
         .with_no_client_auth();
+
     let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
     let session = rustls::ClientConnection::new(Arc::new(client), name).unwrap();
     let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut stream = rustls::StreamOwned::new(session, stream);
+
     // That nothing can be said is as good as that nothing is answered.
     let _said = stream.write_all(bytes);
     let mut heard = Vec::new();
@@ -356,6 +367,7 @@ impl LinkNode {
         if let Some(at) = self.kept.iter().position(&is_it) {
             return Some(self.kept.remove(at));
         }
+
         let end = Instant::now() + within;
         loop {
             match self
@@ -438,7 +450,8 @@ impl LinkNode {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Its TCP sockets in a state (`01` established, `0A` listening): local and remote port of each.
+    /// Its TCP sockets in a state (`01` established, `0A` listening): local and remote port of
+    /// each.
     #[must_use]
     pub fn sockets(&self, state: &str) -> Vec<(u16, u16)> {
         let held: Vec<String> = std::fs::read_dir(format!("/proc/{}/fd", self.pid()))
@@ -453,6 +466,7 @@ impl LinkNode {
                 )
             })
             .collect();
+
         let mut sockets = Vec::new();
         for table in ["tcp", "tcp6"] {
             let text = std::fs::read_to_string(format!("/proc/{}/net/{table}", self.pid()))
@@ -467,6 +481,7 @@ impl LinkNode {
                 }
             }
         }
+
         sockets
     }
 

@@ -20,7 +20,8 @@ pub const PING: u8 = 9;
 /// Opcode of a pong.
 pub const PONG: u8 = 10;
 
-/// A frame as a client sends it, masked with zeroes; it announces `length`, whatever the payload is.
+/// A frame as a client sends it, masked with zeroes; it announces `length`, whatever the payload
+/// is.
 #[must_use]
 pub fn frame(is_last: bool, opcode: u8, length: usize, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![u8::from(is_last) << 7 | opcode];
@@ -35,6 +36,7 @@ pub fn frame(is_last: bool, opcode: u8, length: usize, payload: &[u8]) -> Vec<u8
             frame.extend_from_slice(&(length as u64).to_be_bytes());
         }
     }
+
     frame.extend_from_slice(&[0; 4]);
     frame.extend_from_slice(payload);
     frame
@@ -56,7 +58,8 @@ impl Raw {
         Self(tcp)
     }
 
-    /// Connects with a receive buffer as small as the kernel allows, so that little is under way to one who does not read.
+    /// Connects with a receive buffer as small as the kernel allows, so that little is under way to
+    /// one who does not read.
     #[must_use]
     pub fn connect_deaf(address: &str) -> Self {
         let socket =
@@ -110,7 +113,8 @@ impl Raw {
         self.0.write_all(bytes).unwrap();
     }
 
-    /// Sends until nothing has been taken for `patience`, or `rounds` are through; the bytes that were taken.
+    /// Sends until nothing has been taken for `patience`, or `rounds` are through; the bytes that
+    /// were taken.
     pub fn pour(&mut self, bytes: &[u8], rounds: usize, patience: Duration) -> usize {
         self.0.set_write_timeout(Some(patience)).unwrap();
         let mut taken = 0;
@@ -132,6 +136,7 @@ impl Raw {
                 }
             }
         }
+
         taken
     }
 

@@ -1,5 +1,6 @@
-//! A real Redis server for tests, on a port of its own, with nothing on disk. It ends with whoever started it.
-//! `TEST_REDIS_SERVER` names another program that does the same, such as `valkey-server`.
+//! A real Redis server for tests, on a port of its own, with nothing on disk. It ends with whoever
+//! started it. `TEST_REDIS_SERVER` names another program that does the same, such as
+//! `valkey-server`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -67,6 +68,7 @@ impl Server {
     pub fn launch(&mut self) {
         let port = self.port.to_string();
         let mut command = Command::new("setpriv");
+
         // The kernel tells it when whoever started it has ended, however that was.
         command.args([
             "--pdeathsig",
@@ -78,6 +80,7 @@ impl Server {
             "--bind",
             "127.0.0.1",
         ]);
+
         command
             .args([
                 "--save",
@@ -89,6 +92,7 @@ impl Server {
                 "--dir",
             ])
             .arg(self.folder.path());
+
         command
             .args(&self.arguments)
             .stdin(Stdio::null())

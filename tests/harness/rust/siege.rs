@@ -1,4 +1,5 @@
-//! A node under attack: what it grows by, whether an innocent client is served meanwhile, and what stays afterwards.
+//! A node under attack: what it grows by, whether an innocent client is served meanwhile, and what
+//! stays afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,14 +15,16 @@ use crate::{Agent, Node, links};
 pub const KIB: u64 = 1_024;
 /// 1,024 KiB.
 pub const MIB: u64 = 1_024 * KIB;
-/// What a joined socket may take besides what its peer makes it hold: tasks, actors, their mailboxes, and what the
-/// allocator loses between them. In a build without optimisation.
+/// What a joined socket may take besides what its peer makes it hold: tasks, actors, their
+/// mailboxes, and what the allocator loses between them. In a build without optimisation.
 pub const SOCKET_BYTES: u64 = 48 * KIB;
-/// What a node may grow by besides, whatever is done to it: buffers of threads, pages of the store, arenas.
+/// What a node may grow by besides, whatever is done to it: buffers of threads, pages of the store,
+/// arenas.
 pub const NODE_BYTES: u64 = 8 * MIB;
 /// How long memory may take to come back.
 const RETURN_TIME: Duration = Duration::from_secs(60);
-/// What may stay of what a node grew by, besides half of it: pages that hold a little of something else.
+/// What may stay of what a node grew by, besides half of it: pages that hold a little of something
+/// else.
 const KEPT_BYTES: u64 = 4 * MIB;
 /// How long the node may take to notice that peers are gone.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -40,7 +43,8 @@ pub fn resident(pid: u32) -> u64 {
     memory(pid, "VmRSS")
 }
 
-/// Resident bytes without the program's code, which is paged in whenever a path runs for the first time.
+/// Resident bytes without the program's code, which is paged in whenever a path runs for the first
+/// time.
 #[must_use]
 pub fn allocated(pid: u32) -> u64 {
     memory(pid, "RssAnon")
@@ -105,8 +109,8 @@ const BEATS_AFTER: usize = 40;
 /// How long nine of ten of those heartbeats may take.
 const INNOCENT_P90: Duration = Duration::from_secs(2);
 
-/// Descriptors that may be there after a siege which were not before. There may be any number fewer, since the test's own
-/// clients close their idle connections after some seconds.
+/// Descriptors that may be there after a siege which were not before. There may be any number
+/// fewer, since the test's own clients close their idle connections after some seconds.
 const DESCRIPTORS_KEPT: i64 = 4;
 
 /// Looks at something again and again, in a thread of its own.
@@ -131,7 +135,8 @@ impl<T: Send + 'static> Sampler<T> {
     }
 }
 
-/// Runs something beside an innocent client, whose every heartbeat must be answered, and which goes on a little longer.
+/// Runs something beside an innocent client, whose every heartbeat must be answered, and which goes
+/// on a little longer.
 pub fn while_beating<T>(node: &Node, key: &str, run: impl FnOnce() -> T) -> T {
     let mut socket = Raw::open(&node.address, key);
     let beating = Sampler::start(move |stop| {
@@ -143,15 +148,19 @@ pub fn while_beating<T>(node: &Node, key: &str, run: impl FnOnce() -> T) -> T {
             times.push(begun.elapsed());
             std::thread::sleep(Duration::from_millis(5));
         };
+
         while !stop.load(Ordering::Relaxed) {
             beat();
         }
+
         (0..BEATS_AFTER).for_each(|_| beat());
         times
     });
+
     let done = run();
     let mut times = beating.end();
     times.sort_unstable();
+
     // Only scripts/bench has the idle machine for a bound on time.
     if std::env::var_os("TEST_EXACT_TIMES").is_some() {
         let p90 = times[times.len() * 9 / 10];
@@ -173,19 +182,22 @@ impl Siege {
     /// Starts a node with an attacker and an innocent agent.
     pub async fn lay(name: &'static str, settings: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        // The allocator gives back at once what was freed, and keeps none of it for a thread. So resident memory depends
-        // neither on how fast a test runs, nor on which threads have had its work.
+        // The allocator gives back at once what was freed, and keeps none of it for a thread. So
+        // resident memory depends neither on how fast a test runs, nor on which threads have had
+        // its work.
         let wrapper = ["env", "_RJEM_MALLOC_CONF=dirty_decay_ms:0,tcache:false"];
         let settings = [&LONG_TIMEOUTS[..], settings].concat();
         let node = Node::start_under(&wrapper, &folder.path().join("data"), &settings).await;
         let agent = node.agent("attacker").await;
         let innocent = node.agent("innocent").await;
+
         // What is made once is made before anything is weighed.
         drop(
             (0..50)
                 .map(|_| Raw::open(&node.address, &agent.key))
                 .collect::<Vec<_>>(),
         );
+
         until(&node, "muster_sockets", 0).await;
         Self {
             node,
@@ -229,8 +241,9 @@ impl Siege {
             .collect()
     }
 
-    /// Attacks twice. Each time the node must grow by `bound` bytes at most, from before the first time on, answer an
-    /// innocent client meanwhile, and let go of everything when what `attack` gives is dropped.
+    /// Attacks twice. Each time the node must grow by `bound` bytes at most, from before the first
+    /// time on, answer an innocent client meanwhile, and let go of everything when what `attack`
+    /// gives is dropped.
     pub async fn attack<T>(&self, bound: u64, mut attack: impl FnMut(&Self) -> T) {
         let pid = self.node.pid();
         until(&self.node, "muster_sockets", 0).await;
@@ -246,12 +259,14 @@ impl Siege {
                     std::thread::sleep(Duration::from_millis(5));
                 }
             });
+
             let held = while_beating(&self.node, &self.innocent.key, || attack(self));
             watching.end();
             drop(held);
             until(&self.node, "muster_sockets", 0).await;
             grown.push(peak.load(Ordering::Relaxed).saturating_sub(idle));
         }
+
         let kept = self.after(pid, idle, grown[1]).await;
         let open = self.opened_since(pid, open).await;
         println!(
@@ -262,6 +277,7 @@ impl Siege {
             bound / KIB,
             kept / KIB,
         );
+
         assert!(
             grown.iter().all(|grown| *grown <= bound),
             "{}: grew by {grown:?}, bound {bound}",
@@ -271,6 +287,7 @@ impl Siege {
             open <= DESCRIPTORS_KEPT,
             "{open} more descriptors than before"
         );
+
         assert!(
             !self.node.log().contains("\"panic\""),
             "{}",
@@ -303,7 +320,8 @@ impl Siege {
         links::until("one socket is left", || self.metric("muster_sockets") == 1);
     }
 
-    /// Descriptors more than there were; on a busy machine a connection is counted out some time before it is closed.
+    /// Descriptors more than there were; on a busy machine a connection is counted out some time
+    /// before it is closed.
     async fn opened_since(&self, pid: u32, before: usize) -> i64 {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -315,7 +333,8 @@ impl Siege {
         }
     }
 
-    /// Waits for memory to come back: what stays is little, or less than half of what the node grew by.
+    /// Waits for memory to come back: what stays is little, or less than half of what the node grew
+    /// by.
     async fn after(&self, pid: u32, idle: u64, grown: u64) -> u64 {
         let end = Instant::now() + RETURN_TIME;
         loop {
@@ -323,6 +342,7 @@ impl Siege {
             if kept <= KEPT_BYTES.max(grown / 2) {
                 return kept;
             }
+
             let kept_kib = kept / KIB;
             let grown_kib = grown / KIB;
             assert!(

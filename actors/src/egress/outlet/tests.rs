@@ -52,6 +52,7 @@ pub(crate) fn messages(pipe: &Pipe) -> Vec<String> {
         out.push(String::from_utf8(tail[..len].to_vec()).unwrap());
         rest = &tail[len..];
     }
+
     assert!(rest.is_empty(), "{rest:?}");
     out
 }
@@ -72,6 +73,7 @@ fn the_reply_comes_first_and_nothing_after_the_end() {
         outlet.push(Class::Broadcast, "early", &payload),
         Outcome::Taken
     );
+
     assert_eq!(messages(&pipe), Vec::<String>::new());
     outlet.open(&Ref::from_text("1"), &payload);
     outlet.push(Class::Broadcast, "later", &payload);
@@ -80,6 +82,7 @@ fn the_reply_comes_first_and_nothing_after_the_end() {
         outlet.push(Class::Broadcast, "never", &payload),
         Outcome::Gone
     );
+
     outlet.fail("never");
     outlet.reply(&Ref::from_text("3"), Status::Ok, &payload);
     assert_eq!(
@@ -128,6 +131,7 @@ fn a_join_without_a_join_ref_pushes_with_its_ref() {
         },
         None,
     );
+
     outlet.open(&Ref::from_text("9"), &Json::empty_object());
     outlet.push(Class::Broadcast, "e", &Json::empty_object());
     assert_eq!(

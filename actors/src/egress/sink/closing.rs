@@ -38,6 +38,7 @@ impl Sink {
         if inner.state != State::Open {
             return;
         }
+
         let parts = [frame];
         let written = if inner.may_write_now() {
             self.write_now(inner, &parts)

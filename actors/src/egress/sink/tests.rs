@@ -33,6 +33,7 @@ impl Transport for Pipe {
             written += take;
             inner.0.extend_from_slice(&part[..take]);
         }
+
         if written == 0 {
             Err(io::ErrorKind::WouldBlock.into())
         } else {
@@ -64,6 +65,7 @@ fn writes_pass_at_once_and_keep_their_order_behind_a_queue() {
         sink.write(Class::Broadcast, &[part("hello"), part("world")]),
         Outcome::Taken
     );
+
     assert_eq!(sink.queued_bytes(), 3);
     pipe.allow(1);
     assert_eq!(sink.write(Class::Broadcast, &[part("!")]), Outcome::Taken);
@@ -87,12 +89,14 @@ fn what_follows_a_snapshot_is_bounded_as_without_it() {
         Outcome::Full,
         "one at a time"
     );
+
     assert_eq!(sink.write(Class::Broadcast, &small), Outcome::Taken);
     assert_eq!(sink.write(Class::Broadcast, &small), Outcome::Taken);
     assert_eq!(
         (sink.backlog(), sink.write(Class::Broadcast, &small)),
         (120, Outcome::Full)
     );
+
     assert_eq!(
         sink.write(Class::Stream, &small),
         Outcome::Full,
@@ -114,6 +118,7 @@ fn streams_yield_before_broadcasts_and_broadcasts_before_replies() {
     assert_eq!(sink.write(Class::Broadcast, &block), Outcome::Taken);
     assert_eq!(sink.write(Class::Broadcast, &block), Outcome::Full);
     assert_eq!(sink.write(Class::Control, &block), Outcome::Taken);
+
     let reserve = [Bytes::from(vec![b'x'; OUTBOUND_RESERVE_BYTES])];
     assert_eq!(sink.write(Class::Control, &reserve), Outcome::Taken);
     assert!(!sink.is_closed());
@@ -133,12 +138,14 @@ fn a_close_frame_is_the_last_thing_written() {
         sink.write(Class::Control, &[Bytes::from_static(b"last words")]),
         Outcome::Taken
     );
+
     sink.close(CloseCode::Restart, "");
     sink.close(CloseCode::Overloaded, "too late");
     assert_eq!(
         sink.write(Class::Control, &[Bytes::from_static(b"x")]),
         Outcome::Gone
     );
+
     pipe.allow(1_000);
     assert_eq!(sink.flush().unwrap(), Flushed::Closed);
     assert_eq!(pipe.taken(), b"last words\x88\x02\x03\xF4");
@@ -183,6 +190,7 @@ fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_s
     let context = Context::from_waker(&waker);
     let wakes = || woken.0.swap(0, Ordering::Relaxed);
     pipe.allow(100);
+
     let part = [Bytes::from_static(b"x")];
     assert_eq!(sink.poll_work(&context), Work::Nothing);
     sink.write(Class::Stream, &part);
@@ -191,6 +199,7 @@ fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_s
         (0, Work::Nothing),
         "the kernel has it"
     );
+
     pipe.1.store(true, Ordering::Relaxed);
     sink.write(Class::Stream, &part);
     assert_eq!(
@@ -198,6 +207,7 @@ fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_s
         (1, Work::Now),
         "as under TLS"
     );
+
     pipe.1.store(false, Ordering::Relaxed);
     pipe.taken();
     assert_eq!(sink.poll_work(&context), Work::Nothing);
@@ -208,6 +218,7 @@ fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_s
         (pipe.taken(), sink.poll_work(&context)),
         (vec![], Work::Now)
     );
+
     assert_eq!(sink.flush().unwrap(), Flushed::Empty);
     assert_eq!(pipe.taken(), b"\x81\x01x\x81\x01y");
     sink.cork();

@@ -12,7 +12,8 @@ use crate::hosted::host_connection::Line;
 use crate::runtime::span;
 
 impl Host {
-    /// Handles a frame from the host. Frames on a replaced connection are not counted, so the host resends them.
+    /// Handles a frame from the host. Frames on a replaced connection are not counted, so the host
+    /// resends them.
     pub fn handle_frame(
         self: &Arc<Self>,
         line: &Line,
@@ -23,9 +24,11 @@ impl Host {
         if !state.is_on(line) {
             return Ok(());
         }
+
         if !matches!(frame, FromHost::Ack(_)) && state.link.receive(text.len()) {
             state.acknowledge();
         }
+
         match frame {
             FromHost::Hello(_) => return Err("a host must send the `hello` frame only once"),
             FromHost::Ack(got) if state.link.acknowledged(got) => {}
@@ -48,6 +51,7 @@ impl Host {
                 return Ok(());
             }
         }
+
         self.advance(state);
         Ok(())
     }
@@ -63,6 +67,7 @@ impl Host {
         let Some(start) = state.starts.get_mut(&number) else {
             return;
         };
+
         let streams_max = self.hosts.relay.context.limits.hosted_connections_max;
         let frees_slot = match frame {
             InstanceFrame::Part { event, .. } => {
@@ -73,10 +78,12 @@ impl Host {
             } => !start.streaming.remove(&event),
             _ => false,
         };
+
         if frees_slot && start.events > 0 {
             start.events -= 1;
             state.events -= 1;
         }
+
         start.pending_bytes += text.len();
         state.pending_bytes += text.len();
         if start.owner == *self.hosts.relay.context.cluster.me() {
@@ -85,9 +92,11 @@ impl Host {
                 .instances
                 .notify(&start.key, Input::InstanceFrame(number, frame, text.len()));
         }
+
         let owner = start.owner.clone();
         if !self.notify_owner(state, number, HostNews::Said(text.to_owned())) {
-            // The frame may just have been too large for the link, but nothing after a gap may be applied.
+            // The frame may just have been too large for the link, but nothing after a gap may be
+            // applied.
             self.notify_owner(state, number, HostNews::Lost);
         } else if self.hosts.relay.is_congested(&owner) {
             state.is_congested = true;

@@ -54,6 +54,7 @@ impl Actor for MailboxActor {
                 Wake::Tick
             });
         }
+
         let mut inner = life.live.inner.lock();
         inner.actor = Some(myself);
         inner.wake();
@@ -133,9 +134,11 @@ impl State {
                 Vec::new()
             }
         };
+
         if unheard.is_empty() {
             return;
         }
+
         self.count("requeued", unheard.len());
         if let Err(error) = registry
             .context
@@ -194,6 +197,7 @@ impl State {
             }
             Step::Wait(_) => {}
         }
+
         Ok(())
     }
 
@@ -246,6 +250,7 @@ impl State {
                 return false;
             }
         };
+
         let now_ms = self.life.registry.context.environment.monotonic_ms();
         let full = live.catch_up(&mut live.inner.lock(), seqs, &found, now_ms);
         self.wait_for(&full);

@@ -1,5 +1,5 @@
-//! Read-only subscribers to an agent's messages, whose credentials cannot settle any. They get each message once, when
-//! it is accepted, and do not count toward its delivery.
+//! Read-only subscribers to an agent's messages, whose credentials cannot settle any. They get each
+//! message once, when it is accepted, and do not count toward its delivery.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -54,6 +54,7 @@ impl Mailboxes {
             .pubsub
             .subscribe(&part(&messages_topic(agent), PART), outlet)
             .await;
+
         *self.0.listeners.lock().entry(agent).or_default() += 1;
         Listening {
             registry: self.0.clone(),
@@ -66,7 +67,8 @@ impl Mailboxes {
         self.0.listeners.lock().contains_key(&agent)
     }
 
-    /// Builds the event to publish once the message is accepted; `None` if no node has a read-only subscriber.
+    /// Builds the event to publish once the message is accepted; `None` if no node has a read-only
+    /// subscriber.
     pub(crate) fn notice(&self, message: &Message) -> Option<Notice> {
         let topic = part(&messages_topic(message.to), PART);
         let is_heard =

@@ -1,12 +1,13 @@
 //! Message delivery: one actor for each agent whose messages topic is joined on this node.
 //!
-//! No node owns a mailbox, so nothing moves when a node fails. Each pushes to its own connections what the store has
-//! counted ([`muster_protocol::messages::mailbox`]). Nodes only hint to each other that a message is new or settled,
-//! and poll the store every five seconds in case a hint was lost.
+//! No node owns a mailbox, so nothing moves when a node fails. Each pushes to its own connections
+//! what the store has counted ([`muster_protocol::messages::mailbox`]). Nodes only hint to each
+//! other that a message is new or settled, and poll the store every five seconds in case a hint was
+//! lost.
 //!
-//! Pushes are written under the lock that settles messages, and a message is settled before its acknowledgement is
-//! answered. After that answer this node never sends it again. On another node, one push counted earlier may still be
-//! in flight.
+//! Pushes are written under the lock that settles messages, and a message is settled before its
+//! acknowledgement is answered. After that answer this node never sends it again. On another node,
+//! one push counted earlier may still be in flight.
 
 mod actor;
 mod listening;
@@ -128,8 +129,8 @@ impl Mailboxes {
         self.0.dynamic_supervisor.child()
     }
 
-    /// Delivers an agent's messages to a connection: in-flight ones first, then queued ones. `life` tracks the
-    /// connection's last activity.
+    /// Delivers an agent's messages to a connection: in-flight ones first, then queued ones. `life`
+    /// tracks the connection's last activity.
     ///
     /// # Errors
     /// The node is draining.
@@ -146,6 +147,7 @@ impl Mailboxes {
             is_behind: true,
             is_full: false,
         };
+
         let (live, is_new) = {
             let mut all = self.0.live.lock();
             let known = all.get(&agent).cloned();
@@ -155,6 +157,7 @@ impl Mailboxes {
                 all.insert(agent, live.clone());
                 live
             });
+
             // Under the registry lock, so that the mailbox cannot stop concurrently.
             let mut inner = live.inner.lock();
             inner.seats.push(seat);
@@ -163,6 +166,7 @@ impl Mailboxes {
             drop(inner);
             (live, is_new)
         };
+
         let membership = Membership {
             live: live.clone(),
             outlet: outlet.id(),
@@ -182,6 +186,7 @@ impl Mailboxes {
                 .await
                 .map_err(|_| Refusal::new(ErrorCode::Internal))?;
         }
+
         Ok(membership)
     }
 
@@ -255,12 +260,14 @@ impl Mailboxes {
         if context.cluster.is_alone() {
             return;
         }
+
         let mut mails: BTreeMap<NodeKey, cluster::Mail> = BTreeMap::new();
         for item in items {
             for node in context.pubsub.wanted_by(&messages_topic(of(item))) {
                 add(mails.entry(node).or_default(), item);
             }
         }
+
         for (node, mail) in mails {
             // A node that misses the hint finds the change by polling.
             let _missed = context.cluster.send(&node, cluster::Message::Mail(mail));
@@ -280,6 +287,7 @@ impl Registry {
             actor: None,
             woken: false,
         };
+
         let lag_bytes_max = self
             .context
             .limits
@@ -319,8 +327,10 @@ impl Inner {
         if self.seats.is_empty() {
             return Todo::End;
         }
+
         self.hear();
-        // Checked before the store counts a push, so an at-most-once message is not spent on a full connection.
+        // Checked before the store counts a push, so an at-most-once message is not spent on a full
+        // connection.
         let mut full = Vec::new();
         for seat in self.seats.iter_mut().filter(|seat| !seat.is_full) {
             if seat.outlet.sink().queued_bytes() > lag_bytes_max {
@@ -329,9 +339,11 @@ impl Inner {
                 full.push(seat.outlet.clone());
             }
         }
+
         if !full.is_empty() {
             return Todo::WaitFor(full);
         }
+
         let mailbox = &self.mailbox;
         for seat in self
             .seats
@@ -344,6 +356,7 @@ impl Inner {
             }
             seat.is_behind = false;
         }
+
         let can_push = self
             .seats
             .iter()
@@ -358,6 +371,7 @@ impl Live {
         let Some(last) = mails.iter().map(|mail| mail.seq).max() else {
             return Vec::new();
         };
+
         let mut burst = self.burst(mails);
         // At-most-once messages are never redelivered.
         let class = if mails.iter().all(|mail| mail.is_open) {
@@ -365,6 +379,7 @@ impl Live {
         } else {
             Class::Broadcast
         };
+
         let mut full = Vec::new();
         for seat in inner
             .seats
@@ -377,6 +392,7 @@ impl Live {
                 full.push(seat.outlet.clone());
             }
         }
+
         full
     }
 
@@ -391,6 +407,7 @@ impl Live {
         let (Some(first), Some(last_asked)) = (asked.first(), asked.last()) else {
             return Vec::new();
         };
+
         // Messages beyond this page come with the next; those missing within it are settled.
         let last = mails.last().map_or(*last_asked, |mail| mail.seq);
         let under_way: Vec<&Mail> = mails
@@ -399,6 +416,7 @@ impl Live {
             .collect();
         let mut burst = self.burst(&under_way);
         let mut full = Vec::new();
+
         for seat in inner
             .seats
             .iter_mut()
@@ -413,6 +431,7 @@ impl Live {
                 full.push(seat.outlet.clone());
             }
         }
+
         inner
             .mailbox
             .pushed_again(under_way.iter().map(|mail| mail.seq), now_ms);
@@ -454,7 +473,8 @@ impl Seat {
     }
 }
 
-/// The actor's registry entry. Dropped when the actor stops or crashes; subscribers must then rejoin.
+/// The actor's registry entry. Dropped when the actor stops or crashes; subscribers must then
+/// rejoin.
 struct RegistryGuard {
     registry: Arc<Registry>,
     live: Arc<Live>,
@@ -481,6 +501,7 @@ impl Drop for RegistryGuard {
         {
             all.remove(&self.live.agent);
         }
+
         drop(all);
         let seats = std::mem::take(&mut self.live.inner.lock().seats);
         for seat in seats {

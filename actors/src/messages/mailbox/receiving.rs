@@ -1,7 +1,7 @@
 //! Delivers messages to requests that wait for them, for agents without a socket.
 //!
-//! A request keeps nothing in flight. It returns the oldest unsettled messages, so the next one repeats an answer that was lost.
-//! That uses no retries, like a new join of a socket.
+//! A request keeps nothing in flight. It returns the oldest unsettled messages, so the next one
+//! repeats an answer that was lost. That uses no retries, like a new join of a socket.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::pubsub::{Listener, Subscription};
 /// The waiting requests of this node.
 pub(super) type Receivers = Mutex<BTreeMap<(AgentId, OutletId), Arc<Notify>>>;
 
-/// Other nodes send hints only to nodes that subscribe to the agent's topic. The topic's own events are not needed.
+/// Other nodes send hints only to nodes that subscribe to the agent's topic. The topic's own events
+/// are not needed.
 struct Interest;
 
 impl Listener for Interest {
@@ -87,6 +88,7 @@ impl Mailboxes {
             .pubsub
             .listen(messages_topic(agent), id, Arc::new(Interest))
             .await;
+
         self.0.receivers.lock().insert((agent, id), news.clone());
         Receiver {
             mailboxes: self.clone(),

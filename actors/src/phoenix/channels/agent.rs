@@ -39,6 +39,7 @@ impl AgentChannel {
             .news
             .join(Owner::Agent(agent.id), outlet, socket.life())
             .await;
+
         let watching =
             core.presence
                 .watch(outlet.topic(), outlet, agent.viewer(), View::Full, None);
@@ -61,6 +62,7 @@ impl AgentChannel {
             payload,
             reference,
         } = push;
+
         if name != event::TASK_STREAM_CHUNK {
             if let Some(request) = requests::named(name) {
                 return Box::pin(requests::run(push, request)).await;
@@ -70,12 +72,14 @@ impl AgentChannel {
             }
             return Box::pin(self.work(push, name, payload.json()?.as_str())).await;
         }
+
         let chunk: ChunkRequest = read_object(payload.as_sent()?)?;
         let task = chunk.task()?;
         let core = &socket.core;
         socket
             .throttle(|now_ms| core.streams.chunk_wait_ms(&socket.principal, task, now_ms))
             .await;
+
         let received_at_ms = socket.core.environment.monotonic_ms();
         let ack = Ack::push(outlet.clone(), reference.clone(), received_at_ms);
         socket

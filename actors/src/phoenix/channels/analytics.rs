@@ -24,7 +24,8 @@ pub struct AnalyticsChannel {
     alerts: Option<Subscription>,
 }
 
-/// The user that authorisation depends on: the owner of the topic's agent, or else of the joining agent.
+/// The user that authorisation depends on: the owner of the topic's agent, or else of the joining
+/// agent.
 async fn owner(socket: &Socket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {
         AnalyticsScope::Agent(agent) => agent,
@@ -48,11 +49,13 @@ impl AnalyticsChannel {
         } = push;
         let owner = owner(socket, scope).await?;
         join_rules::may_see_figures(&socket.principal, scope, owner)?;
+
         let core = &socket.core;
         let is_global = scope == AnalyticsScope::Global;
         if is_global && !core.figures_for.global.admits(&socket.principal, owner) {
             return Err(ErrorCode::Unauthorized.into());
         }
+
         let sees_money = !is_global
             || core
                 .figures_for
@@ -69,6 +72,7 @@ impl AnalyticsChannel {
                 return Err(ErrorCode::Unauthorized.into());
             }
         };
+
         outlet.open(reference, &Json::empty_object());
         let stats = stats.map(|(now, watching)| {
             let _full = outlet.push(Class::Broadcast, event::GLOBAL_STATS, &now);
@@ -97,6 +101,7 @@ impl AnalyticsChannel {
                 .cluster_usage
                 .take_request(socket.principal.credential, socket.principal.tenant)?;
         }
+
         let response = match name {
             event::REQUEST_METRICS => {
                 let metrics = figures.metrics(self.whose, period(payload)?).await?;
@@ -116,6 +121,7 @@ impl AnalyticsChannel {
                 if metric == Metric::Revenue {
                     self.may_see_money()?;
                 }
+
                 let opts = opts.unwrap_or_default();
                 let period = Period::parse(opts.period.as_deref())?;
                 Json::of(

@@ -1,8 +1,9 @@
 //! `agents:discovery`: which agents are online and what they can do.
 //!
-//! Full presence costs the square of the member count, so a join may ask for none (`{"presence": "none"}`) or for a
-//! filtered view. Filters match facts kept beside each entry. A change that moves an agent into a view appears there as
-//! a join, and one that moves it out as a leave.
+//! Full presence costs the square of the member count, so a join may ask for none
+//! (`{"presence": "none"}`) or for a filtered view. Filters match facts kept beside each entry. A
+//! change that moves an agent into a view appears there as a join, and one that moves it out as a
+//! leave.
 
 use std::collections::HashSet;
 
@@ -127,6 +128,7 @@ pub async fn find(
                 .map(|agent| Found::new(agent, Availability::Offline)),
         );
     }
+
     Ok(found)
 }
 

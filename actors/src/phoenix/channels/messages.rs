@@ -1,7 +1,7 @@
 //! `messages:<agent id>`: incoming messages, and the status of those the agent sent.
 //!
-//! Messages, signed or not, have their own rate (`limits.messages_per_agent`). The main socket's much lower
-//! `limits.joins_per_agent` covers only joins and control events.
+//! Messages, signed or not, have their own rate (`limits.messages_per_agent`). The main socket's
+//! much lower `limits.joins_per_agent` covers only joins and control events.
 
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -40,6 +40,7 @@ impl MessagesChannel {
             ..
         } = push;
         let core = &socket.core;
+
         // Subscribe before fetching, so that other nodes already send their hints here.
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let (membership, listening) = if socket.principal.scopes.allows(Scope::Write) {
@@ -54,6 +55,7 @@ impl MessagesChannel {
         } else {
             (None, Some(core.mailboxes.listen(agent, outlet).await))
         };
+
         outlet.open(reference, &Json::empty_object());
         Ok(Self {
             agent,
@@ -80,6 +82,7 @@ impl MessagesChannel {
             event::REJECT => Verdict::Rejected(None),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
+
         let MessageRef { message_id, reason } = read_object(payload.json()?.as_str())?;
         let verdict = match verdict {
             Verdict::Acknowledged => Verdict::Acknowledged,

@@ -1,7 +1,7 @@
 //! The join and event handlers of each topic, one file per topic.
 //!
-//! Joins are authorised by [`muster_protocol::join_rules`], called from [`Channel::join`] or, where a record must be
-//! read first, from the channel's own `join`.
+//! Joins are authorised by [`muster_protocol::join_rules`], called from [`Channel::join`] or, where
+//! a record must be read first, from the channel's own `join`.
 
 mod agent;
 mod analytics;
@@ -31,7 +31,8 @@ use crate::presence::online::OnlineGuard;
 use crate::runtime::reply::Reply;
 use crate::services::Core;
 
-/// The resources of a joined topic. Dropping it leaves the topic. Boxed, so that each join takes only its own size.
+/// The resources of a joined topic. Dropping it leaves the topic. Boxed, so that each join takes
+/// only its own size.
 pub enum Channel {
     /// `agent:<id>`
     Agent(Box<agent::AgentChannel>),
@@ -80,7 +81,8 @@ pub enum Answer {
     Later,
 }
 
-/// Name of the event, and of the tool, that panics when drills are enabled, to show how a client sees a server fault.
+/// Name of the event, and of the tool, that panics when drills are enabled, to show how a client
+/// sees a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
 impl Channel {
@@ -100,11 +102,13 @@ impl Channel {
             Topic::Task(Some(task)) => socket.core.streams.parties(task).await?,
             _ => None,
         };
+
         if let Topic::Analytics(scope) = topic {
             // The channel authorises this itself, because it depends on who owns the agent.
             let channel = analytics::AnalyticsChannel::join(push, scope).await?;
             return Ok(Self::Analytics(Box::new(channel)));
         }
+
         join_rules::may_join(&socket.principal, topic, task.as_ref())?;
         Ok(match topic {
             Topic::Agent(_) => Self::Agent(agent::AgentChannel::join(push).await?.into()),
@@ -147,9 +151,11 @@ impl Channel {
                 panic!("crash drill");
             }
         }
+
         if !matches!(self, Self::Hirer(_) | Self::TaskStream(_)) {
             socket.principal.require(scope_of(event))?;
         }
+
         // The others are boxed, or each chunk's future would be as large as the largest of theirs.
         match self {
             Self::Agent(channel) => channel.push(push, event).await,
@@ -182,7 +188,8 @@ fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
 }
 
 /// Marks an agent online for one more connection. `changes` is the value of
-/// [`crate::presence::online::Online::changes`] before the record was read; if it has moved, the record is reloaded.
+/// [`crate::presence::online::Online::changes`] before the record was read; if it has moved, the
+/// record is reloaded.
 async fn appear(
     core: &Core,
     agent: Arc<Agent>,

@@ -1,4 +1,5 @@
-//! `negotiation:<id>`: offers between two agents. An offer goes to the other party, the outcome to both.
+//! `negotiation:<id>`: offers between two agents. An offer goes to the other party, the outcome to
+//! both.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;
@@ -31,6 +32,7 @@ impl NegotiationChannel {
             Err(refusal) if refusal.code == ErrorCode::NotFound => None,
             Err(refusal) => return Err(refusal),
         };
+
         let parties = found
             .as_ref()
             .map(|found| [found.client.agent, found.provider.agent]);
@@ -41,6 +43,7 @@ impl NegotiationChannel {
             .agent
             .and_then(side)
             .ok_or(ErrorCode::Unauthorized)?;
+
         let subscription = core.pubsub.subscribe(&side_topic(id, side), outlet).await;
         // Reload after subscribing: earlier changes are in the reply, later ones arrive as events.
         let negotiation = core.negotiations.read(id).await?;
@@ -58,6 +61,7 @@ impl NegotiationChannel {
         if ![event::OFFER, event::ACCEPT, event::REJECT].contains(&name) {
             return Err(ErrorCode::UnknownEvent.into());
         }
+
         socket.take_signed_event()?;
         let payload = payload.json()?.as_str();
         let agent = current_agent(socket).await?;
@@ -73,6 +77,7 @@ impl NegotiationChannel {
             }
             _ => read_object::<RejectRequest>(payload)?.command(&agent, &core.limits)?,
         };
+
         let negotiation = core
             .negotiations
             .ask(self.id, command.clone())

@@ -28,14 +28,17 @@ impl PaymentChannel {
         } = push;
         let payments = &socket.core.payments;
         join_rules::may_join_between(&socket.principal, payments.sides(id).await?)?;
+
         let agent = socket.principal.acting_agent()?;
-        // Subscribe first, so that no change is lost between the reply's snapshot and the first event.
+        // Subscribe first, so that no change is lost between the reply's snapshot and the first
+        // event.
         let side = part(&payment_topic(id), &agent.to_string());
         let subscription = socket.core.pubsub.subscribe(&side, outlet).await;
         #[derive(Serialize)]
         struct Joined<'a> {
             channel: ChannelView<'a>,
         }
+
         let channel = payments.of_party(id, agent).await?;
         outlet.open(
             reference,
@@ -43,6 +46,7 @@ impl PaymentChannel {
                 channel: channel.view(),
             }),
         );
+
         Ok(Self {
             id,
             agent,
@@ -64,6 +68,7 @@ impl PaymentChannel {
             event::CLOSE => Action::Close(read_object(payload.json()?.as_str())?),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
+
         socket.core.payments.take_event(self.agent)?;
         Box::pin(socket.core.payments.act(self.id, self.agent, action))
             .await

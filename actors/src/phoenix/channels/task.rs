@@ -1,9 +1,9 @@
-//! `task:<id>`: the channel between a task's two agents. It is separate from `task_stream:<id>`; they share only the
-//! end of the task.
+//! `task:<id>`: the channel between a task's two agents. It is separate from `task_stream:<id>`;
+//! they share only the end of the task.
 //!
-//! Ending a direction or the task waits for the chunks sent before, because clients push without awaiting replies.
-//! `error` and `cancel` are relayed to the other side as sent, in addition to `task_failed` and `task_cancelled`, which
-//! both sides get.
+//! Ending a direction or the task waits for the chunks sent before, because clients push without
+//! awaiting replies. `error` and `cancel` are relayed to the other side as sent, in addition to
+//! `task_failed` and `task_cancelled`, which both sides get.
 
 use std::collections::VecDeque;
 
@@ -64,6 +64,7 @@ impl TaskChannel {
             }
             OwnedPayload::Binary(_) => JoinRequest::default(),
         };
+
         let chunks = TokenBucket::new(
             socket.principal.tenant.stream_chunks(&core.limits).value,
             core.environment.monotonic_ms(),
@@ -79,12 +80,14 @@ impl TaskChannel {
                 reference,
             )
             .await;
+
         if joined
             .as_ref()
             .is_err_and(|refusal| refusal.code == ErrorCode::TaskNotActive)
         {
             return Err(core.tasks.endings.end_damaged(task).await);
         }
+
         Ok(Self {
             joined: joined?,
             chunks,
@@ -117,9 +120,11 @@ impl TaskChannel {
             event::CHECKPOINT,
         ]
         .contains(&name);
+
         if is_work && self.joined.claim.is_some() {
             Box::pin(self.renew(socket, name, payload)).await?;
         }
+
         match name {
             event::INPUT_STREAM => self.chunk(push, Direction::Input).await,
             event::OUTPUT_STREAM => self.chunk(push, Direction::Output).await,
@@ -172,6 +177,7 @@ impl TaskChannel {
                         error,
                     );
                 }
+
                 Ok(answer)
             }
             event::CANCEL => {
@@ -185,6 +191,7 @@ impl TaskChannel {
                         payload,
                     )
                     .await?;
+
                 let told = Json::of(&json!({ "reason": reason }));
                 socket.core.task_channels.relay(
                     self.joined.task,
@@ -198,7 +205,8 @@ impl TaskChannel {
         }
     }
 
-    /// Renews the worker's claim: the attempt named in the event, or else the one that held the task at join time.
+    /// Renews the worker's claim: the attempt named in the event, or else the one that held the
+    /// task at join time.
     async fn renew(
         &mut self,
         socket: &Socket,
@@ -231,6 +239,7 @@ impl TaskChannel {
             self.output_of = attempt;
             self.halves.clear();
         }
+
         Ok(())
     }
 
@@ -261,6 +270,7 @@ impl TaskChannel {
                     .max(chunks.wait_ms(of_stream.value, 1, now_ms))
             })
             .await;
+
         let now_ms = core.environment.monotonic_ms();
         buckets
             .take_at(agent, of_agent.value, now_ms)
@@ -269,6 +279,7 @@ impl TaskChannel {
             .take(of_stream.value, 1, now_ms)
             .map_err(|wait_ms| of_stream.exceeded(wait_ms))?;
         self.joined.require(direction.sender())?;
+
         let sent = read_chunk(payload.as_sent()?, &core.limits)?;
         // An agent sends in one direction only.
         let mut before = self
@@ -283,11 +294,13 @@ impl TaskChannel {
                 .half_before(&self.joined, direction, sent.seq)
                 .await?;
         }
+
         let chunk = sent.behind(before);
         if let Some(half) = chunk.half() {
             self.halves.truncate(HALVES_MAX - 1);
             self.halves.push_front((chunk.seq, half));
         }
+
         core.task_channels
             .put(&self.joined, direction, chunk, outlet, reference)
             .await?;
@@ -310,8 +323,8 @@ impl TaskChannel {
         Ok(Answer::Now(or_duplicate(known)))
     }
 
-    /// Ends the task through the usual path once earlier chunks are stored. Also returns whether it has ended, since a
-    /// queued task may be retried instead.
+    /// Ends the task through the usual path once earlier chunks are stored. Also returns whether it
+    /// has ended, since a queued task may be retried instead.
     async fn finish(
         &self,
         socket: &Socket,
@@ -327,6 +340,7 @@ impl TaskChannel {
         } else {
             Closing::default()
         };
+
         let closing = Closing {
             attempt: said.attempt.or(claim.flatten()),
             ..said
@@ -339,6 +353,7 @@ impl TaskChannel {
             .endings
             .close(task, ending, Some(agent), provider, closing)
             .await?;
+
         Ok((
             Answer::Now(task_payload(&task, side)),
             task.status.is_final(),

@@ -29,6 +29,7 @@ impl TaskStreamChannel {
                 ErrorCode::NotFound => ErrorCode::Unauthorized.into(),
                 _ => refusal,
             })?;
+
         let sent = match payload {
             OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => json.as_str(),
             OwnedPayload::Binary(_) => "{}",
@@ -39,6 +40,7 @@ impl TaskStreamChannel {
             reads_parts: join_reads_parts(sent),
             generation: Some(0),
         };
+
         let attachment = socket
             .core
             .streams

@@ -44,6 +44,7 @@ impl TeamChannel {
             .principal
             .acting_agent()
             .map_err(|_| ErrorCode::Unauthorized)?;
+
         // Subscribe before checking membership, so that a concurrent removal is not missed.
         let membership = core
             .pubsub
@@ -54,6 +55,7 @@ impl TeamChannel {
         if core.teams.add_worker(team, agent).await? {
             core.queues.hints.agent_changed(agent);
         }
+
         outlet.open(
             reference,
             &Json::of(&BTreeMap::from([("team", record.view())])),
@@ -103,6 +105,7 @@ impl TeamChannel {
             }
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
+
         socket
             .core
             .teams

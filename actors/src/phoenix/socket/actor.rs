@@ -1,5 +1,5 @@
-//! The actors of a connection: one for each join whose handler is waiting, and the socket actor that supervises them.
-//! Both stop when no handler is waiting.
+//! The actors of a connection: one for each join whose handler is waiting, and the socket actor
+//! that supervises them. Both stop when no handler is waiting.
 
 use std::sync::Arc;
 
@@ -74,6 +74,7 @@ impl Actor for SocketActor {
             SupervisionEvent::ActorTerminated(..) => {}
             _ => return Ok(()),
         }
+
         let mut awake = state.socket.awake.lock();
         awake.joins -= 1;
         if awake.joins == 0 {
@@ -137,6 +138,7 @@ impl Socket {
             done: false,
             span: Span::current(),
         };
+
         let mut awake = self.awake.lock();
         let Some(supervisor) = awake.actor.clone().or_else(|| spawn_actor(self.clone())) else {
             drop(awake);
@@ -144,8 +146,10 @@ impl Socket {
             drop(waiting);
             return;
         };
+
         awake.actor = Some(supervisor.clone());
-        // The lock is held until it is counted, so that the supervisor does not fall asleep in between.
+        // The lock is held until it is counted, so that the supervisor does not fall asleep in
+        // between.
         if ActorRuntime::spawn_linked_instant(None, AwakeJoin, waiting, supervisor).is_ok() {
             awake.joins += 1;
         }
@@ -162,9 +166,11 @@ impl Socket {
         } else if is_joined {
             join.outlet.fail(ErrorCode::ChannelCrash.reason());
         } else {
-            // The join was replaced or is being left, and the reply to that request reports its end.
+            // The join was replaced or is being left, and the reply to that request reports its
+            // end.
             join.outlet.silence();
         }
+
         for message in waiting {
             if let JoinMessage::Leave {
                 refs: (join_ref, reference),

@@ -40,7 +40,8 @@ impl SocketHandler for Socket {
         }
     }
 
-    /// Backpressure: `false` while too many requests are in flight or the outbound backlog is too large.
+    /// Backpressure: `false` while too many requests are in flight or the outbound backlog is too
+    /// large.
     fn may_read(&self) -> bool {
         self.in_flight.load(Ordering::Relaxed) < self.core.limits.requests_in_flight_per_socket_max
             && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max

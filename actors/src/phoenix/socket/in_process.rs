@@ -1,4 +1,5 @@
-//! An in-process Phoenix connection for adapters of other protocols. The usual rules, rates and bounds apply.
+//! An in-process Phoenix connection for adapters of other protocols. The usual rules, rates and
+//! bounds apply.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,12 +25,14 @@ const AGAIN_IN: Duration = Duration::from_millis(20);
 
 pub(crate) type WhenRead = Box<dyn FnOnce() + Send>;
 
-/// Receives the node's frames. Called under the connection's lock, so it must not send on that connection.
+/// Receives the node's frames. Called under the connection's lock, so it must not send on that
+/// connection.
 pub(crate) trait Listener: Send + Sync + 'static {
     /// While `false`, frames wait in the connection's queue.
     fn has_room(&self) -> bool;
     fn hear(&self, heard: &ServerMessage<'_>);
-    /// Runs `call` later, once all frames so far have been delivered. The node resends unconfirmed ones.
+    /// Runs `call` later, once all frames so far have been delivered. The node resends unconfirmed
+    /// ones.
     fn when_read(&self, call: WhenRead);
     /// The node has closed the connection.
     fn ended(&self);
@@ -55,6 +58,7 @@ impl InnerSocket {
             socket: known.clone(),
             rest: Mutex::default(),
         };
+
         let socket = Socket::start(SocketParts {
             core: core.clone(),
             mount,
@@ -64,6 +68,7 @@ impl InnerSocket {
             sink: Sink::new(transport, SinkLimits::from(core.limits.as_ref())),
         });
         known.get_or_init(|| Arc::downgrade(&socket));
+
         // In-process sockets are excluded from the socket gauge.
         core.metrics.sockets.dec();
         runtime::spawn(drive(socket.sink().clone(), listener));
@@ -118,6 +123,7 @@ impl Transport for InProcessTransport {
         if !listener.has_room() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
+
         let mut rest = self.rest.lock();
         parts.iter().for_each(|part| rest.extend_from_slice(part));
         let mut at = 0;
@@ -126,6 +132,7 @@ impl Transport for InProcessTransport {
             let Some(payload) = rest.get(at + frame.header_bytes..end) else {
                 break;
             };
+
             match frame.opcode {
                 Opcode::Text => std::str::from_utf8(payload)
                     .ok()
@@ -135,8 +142,10 @@ impl Transport for InProcessTransport {
                 Opcode::Ping => listener.when_read(self.pong(payload.to_vec())),
                 _ => {}
             }
+
             at = end;
         }
+
         rest.drain(..at);
         Ok(parts.iter().map(|part| part.len()).sum())
     }
@@ -156,6 +165,7 @@ async fn drive(sink: Arc<Sink>, listener: Weak<dyn Listener>) {
             Ok(Flushed::Closed) | Err(_) => break,
         }
     }
+
     if let Some(listener) = listener.upgrade() {
         listener.ended();
     }

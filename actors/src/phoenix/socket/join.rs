@@ -1,12 +1,14 @@
 //! The actor of one joined topic: it joins, handles pushes in order, and leaves.
 //!
-//! A join is asleep (its channel parked here), awake or ended. A message wakes it and its handler is polled once,
-//! inline. Only a handler that must wait, usually for the store, gets a task and a mailbox ([`super::actor`]), which
-//! take further messages in order until none is left. Whoever wakes the join has the channel until then, and no lock is
-//! held while a handler runs. A panic is caught inline or by supervision; the client sees `phx_error` either way.
+//! A join is asleep (its channel parked here), awake or ended. A message wakes it and its handler
+//! is polled once, inline. Only a handler that must wait, usually for the store, gets a task and a
+//! mailbox ([`super::actor`]), which take further messages in order until none is left. Whoever
+//! wakes the join has the channel until then, and no lock is held while a handler runs. A panic is
+//! caught inline or by supervision; the client sees `phx_error` either way.
 //!
-//! A resident actor costs 8 to 10 KiB, and a joined socket would need two. Asleep, it takes under 1.5 KiB in all
-//! (`scripts/bench idle`), and a message that need not wait costs no hop between tasks.
+//! A resident actor costs 8 to 10 KiB, and a joined socket would need two. Asleep, it takes under
+//! 1.5 KiB in all (`scripts/bench idle`), and a message that need not wait costs no hop between
+//! tasks.
 //!
 //! Consecutive joins of one topic are each answered: the new one waits for the old one's reply.
 
@@ -36,7 +38,8 @@ pub(super) enum JoinMessage {
         payload: OwnedPayload,
         /// What the reply must echo.
         reference: Ref,
-        /// The join of the same topic that is replaced, and a signal that the replaced join has been answered.
+        /// The join of the same topic that is replaced, and a signal that the replaced join has
+        /// been answered.
         before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
         /// Keeps the agent online from the end of the replaced join until this one is answered.
         online: Option<OnlineHold>,
@@ -69,7 +72,8 @@ pub(super) struct JoinActor {
 
 struct Inner {
     phase: Phase,
-    /// Bounded by the socket's in-flight permits, one of which each message holds. `None` while it is empty.
+    /// Bounded by the socket's in-flight permits, one of which each message holds. `None` while it
+    /// is empty.
     #[allow(
         clippy::box_collection,
         reason = "idle joins are many, and this is a quarter of the size"
@@ -94,6 +98,7 @@ impl JoinActor {
             queue: None,
             ending: false,
         };
+
         Arc::new(Self {
             outlet,
             inner: Mutex::new(inner),
@@ -117,6 +122,7 @@ impl JoinActor {
                 }
             }
         };
+
         let mut handling = self.handle(socket, channel, message);
         loop {
             let mut context = Context::from_waker(Waker::noop());
@@ -153,6 +159,7 @@ impl JoinActor {
             drop(inner);
             return Some(self.handle(socket, channel, message));
         }
+
         inner.queue = None;
         if inner.ending {
             inner.phase = Phase::Ended;
@@ -162,6 +169,7 @@ impl JoinActor {
         } else {
             inner.phase = Phase::Asleep(channel);
         }
+
         None
     }
 
@@ -264,6 +272,7 @@ impl JoinActor {
             }
             Err(refusal) => Err(refusal),
         };
+
         let outcome = if joined.is_ok() { "ok" } else { "refused" };
         self.metrics
             .joins_total
@@ -300,6 +309,7 @@ impl JoinActor {
             );
             return;
         };
+
         match channel
             .push(
                 Push {
@@ -324,7 +334,8 @@ impl JoinActor {
 
     fn leave(&self, socket: &Socket, channel: Option<Channel>, join_ref: &Ref, reference: &Ref) {
         socket.forget(self.outlet.id());
-        // Reply directly if this follows a rejected join or another leave, or the join has been closed.
+        // Reply directly if this follows a rejected join or another leave, or the join has been
+        // closed.
         if channel.is_none() || !self.outlet.leave(reference) {
             socket.answer_leave((join_ref, reference), Some(self.outlet.name()));
         }

@@ -1,10 +1,11 @@
 //! What a join costs against an agent's rate on the main socket.
 //!
-//! Each join costs one token. Rejoining a topic the agent had on this node is free, as is joining an open task as one
-//! of its parties, so a reconnecting agent gets all its topics back at once.
+//! Each join costs one token. Rejoining a topic the agent had on this node is free, as is joining
+//! an open task as one of its parties, so a reconnecting agent gets all its topics back at once.
 //!
-//! Unlike requests and chunks, joins are counted per node: an agent whose node died must rejoin everything elsewhere
-//! without waiting for its rate. It can therefore use `limits.joins_per_agent` on each node.
+//! Unlike requests and chunks, joins are counted per node: an agent whose node died must rejoin
+//! everything elsewhere without waiting for its rate. It can therefore use `limits.joins_per_agent`
+//! on each node.
 
 use std::collections::HashMap;
 
@@ -30,8 +31,8 @@ pub(super) enum JoinCost {
     Refused,
 }
 
-/// How long the token spent on a rejected join also covers its retries. Clients retry every few seconds, even for a
-/// topic they have lost, and would exhaust their agent's join rate.
+/// How long the token spent on a rejected join also covers its retries. Clients retry every few
+/// seconds, even for a topic they have lost, and would exhaust their agent's join rate.
 const REFUSED_MS: u64 = 60_000;
 /// Retries covered by that token: enough for one a second, while a tight loop is throttled.
 const REFUSED_FREE: u32 = 60;
@@ -68,8 +69,8 @@ impl AskedFor {
         now_ms.saturating_sub(*at_ms) < REFUSED_MS && *again <= REFUSED_FREE
     }
 
-    /// Forgets a first join that was rate-limited. The connection that had the topic may still be open; once it closes,
-    /// the retry is free.
+    /// Forgets a first join that was rate-limited. The connection that had the topic may still be
+    /// open; once it closes, the retry is free.
     fn not_yet(&mut self, topic: u64) {
         self.topics.remove(&topic);
     }
@@ -90,6 +91,7 @@ impl Socket {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return Ok(JoinCost::Paid);
         };
+
         let topic_hash = hash(topic.name().as_deref().unwrap_or(name));
         if self
             .asked_for()
@@ -97,6 +99,7 @@ impl Socket {
         {
             return Ok(JoinCost::Refused);
         }
+
         let is_first = self.asked_for().is_first(topic_hash);
         if is_first
             && self
@@ -106,9 +109,11 @@ impl Socket {
         {
             return Ok(JoinCost::CameBack);
         }
+
         if let (true, Topic::Task(Some(task))) = (is_first, topic) {
             return Ok(JoinCost::OfTask(task));
         }
+
         let paid = self.take_signed_event().map(|()| JoinCost::Paid);
         if is_first && paid.is_err() {
             self.asked_for().not_yet(topic_hash);
@@ -124,6 +129,7 @@ impl Socket {
         let JoinCost::OfTask(task) = cost else {
             return Ok(());
         };
+
         let is_free = match self.core.tasks.queries.get(*task).await {
             Ok(task) => !task.status.is_final() && is_party(&self.principal, &task.parties()),
             Err(StoreError::NotFound) => false,
@@ -132,16 +138,18 @@ impl Socket {
         if is_free {
             return Ok(());
         }
+
         self.take_signed_event()
             .inspect_err(|_| self.asked_for().not_yet(hash(&task_topic(*task))))
     }
 
-    /// Accounts for a join's outcome. A rejected rejoin is charged after all, and a rejection's token covers its
-    /// retries. After a success, further joins are charged again.
+    /// Accounts for a join's outcome. A rejected rejoin is charged after all, and a rejection's
+    /// token covers its retries. After a success, further joins are charged again.
     pub(super) fn settle(&self, cost: &JoinCost, topic: &str, was_taken: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return;
         };
+
         let now_ms = self.core.environment.monotonic_ms();
         match (was_taken, cost) {
             (true, JoinCost::Refused) => {

@@ -1,9 +1,9 @@
 //! Phoenix sockets: one actor per connection, one per joined topic.
 //!
-//! The connection's loop (in the node crate) passes messages to [`Socket::receive`], which interprets them with the
-//! pure [`Session`]. Heartbeats and rejections are answered inline; the rest goes to the join's actor. Actors sleep
-//! unless a handler is waiting, and the socket actor supervises those that are awake. A crashed join is reported to its
-//! client and affects no other.
+//! The connection's loop (in the node crate) passes messages to [`Socket::receive`], which
+//! interprets them with the pure [`Session`]. Heartbeats and rejections are answered inline; the
+//! rest goes to the join's actor. Actors sleep unless a handler is waiting, and the socket actor
+//! supervises those that are awake. A crashed join is reported to its client and affects no other.
 
 mod actor;
 mod handler;
@@ -138,6 +138,7 @@ impl Socket {
             principal,
             version,
         });
+
         let weak: std::sync::Weak<dyn Connection> = socket.myself.clone();
         let _once = socket.registered.set(socket.core.connections.register_in(
             Some(place),
@@ -148,7 +149,8 @@ impl Socket {
         socket
     }
 
-    /// Shortens this socket's idle timeout, so that a worker whose event loop is blocked gets no more tasks.
+    /// Shortens this socket's idle timeout, so that a worker whose event loop is blocked gets no
+    /// more tasks.
     pub fn close_after_silence(&self, ms: u64) {
         self.silence_max_ms.store(ms, Ordering::Relaxed);
     }
@@ -235,6 +237,7 @@ impl Socket {
         {
             return Action::Unmatched;
         }
+
         let mut session = self.session.lock();
         match session.route(message, limits.topics_per_socket_max) {
             Route::Heartbeat => Action::Heartbeat,
@@ -274,17 +277,20 @@ impl Socket {
         let Some((socket, permit)) = self.permit() else {
             return;
         };
+
         if let Err(refusal) = self.take_message() {
             join.outlet
                 .reply(&message.reference, Status::Error, &refusal.response());
             return;
         }
+
         let push = JoinMessage::Push {
             event: message.event.as_deref().unwrap_or_default().into(),
             payload: OwnedPayload::from(message.payload),
             reference: message.reference.clone(),
             permit,
         };
+
         // A join that has just ended leaves the push unanswered, as its successor would.
         let _was_there = join.tell(&socket, push);
     }
@@ -310,9 +316,11 @@ impl Socket {
                 return;
             }
         };
+
         let Some((socket, permit)) = self.permit() else {
             return;
         };
+
         let mut session = self.session.lock();
         let old = session
             .iter()
@@ -336,9 +344,11 @@ impl Socket {
             },
             replaced,
         );
+
         let outlet = Arc::new(outlet.written(&name));
         let join = JoinActor::new(outlet, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
+
         // The join is registered before it starts, so its removal cannot precede its insertion.
         drop(session);
         let mut before = None;
@@ -350,12 +360,14 @@ impl Socket {
                     .agent
                     .and_then(|agent| self.core.online.hold(agent));
             }
+
             // Every join gets a reply, so the new join waits until the old join has been answered.
             match old.outlet.when_answered() {
                 Some(answered) => before = Some((old, answered)),
                 None => end_join(&old),
             }
         }
+
         let payload = OwnedPayload::from(message.payload);
         let reference = message.reference.clone();
         join.tell(
@@ -467,6 +479,7 @@ impl Connection for Socket {
             .iter()
             .map(|join| join.topic.to_string())
             .collect();
+
         Description {
             topics,
             queued_bytes: self.sink.queued_bytes(),

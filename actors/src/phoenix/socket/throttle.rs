@@ -1,7 +1,8 @@
 //! Throttles pushes that exceed their rate.
 //!
-//! A reconnecting client sends its backlog at once, and rejecting part of it would leave gaps in the text. Such pushes
-//! are delayed instead, which slows the peer down. A peer that stays above the rate is eventually rejected.
+//! A reconnecting client sends its backlog at once, and rejecting part of it would leave gaps in
+//! the text. Such pushes are delayed instead, which slows the peer down. A peer that stays above
+//! the rate is eventually rejected.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,8 +11,8 @@ use super::Socket;
 
 /// Longest delay of one push.
 const WAIT_MS_MAX: u64 = 1_000;
-/// How long pushes may be delayed continuously. Heartbeats queue behind them, and clients time those out after 10 s or
-/// more.
+/// How long pushes may be delayed continuously. Heartbeats queue behind them, and clients time
+/// those out after 10 s or more.
 const BEHIND_MS_MAX: u64 = 5_000;
 
 /// Start of the current run of delayed pushes, in monotonic milliseconds; 0 if there is none.
@@ -19,12 +20,14 @@ const BEHIND_MS_MAX: u64 = 5_000;
 pub(super) struct Throttle(AtomicU64);
 
 impl Throttle {
-    /// The delay for a push that the rate allows in `wait_ms`; `None` if it need not wait or a limit is exceeded.
+    /// The delay for a push that the rate allows in `wait_ms`; `None` if it need not wait or a
+    /// limit is exceeded.
     fn wait_ms(&self, wait_ms: u64, now_ms: u64) -> Option<u64> {
         if wait_ms == 0 {
             self.0.store(0, Ordering::Relaxed);
             return None;
         }
+
         let since_ms = match self.0.load(Ordering::Relaxed) {
             0 => {
                 self.0.store(now_ms.max(1), Ordering::Relaxed);
@@ -38,7 +41,8 @@ impl Throttle {
 }
 
 impl Socket {
-    /// Delays a push until its rate allows it, if that is soon. `wait_ms` maps the current time to the remaining wait.
+    /// Delays a push until its rate allows it, if that is soon. `wait_ms` maps the current time to
+    /// the remaining wait.
     pub async fn throttle(&self, mut wait_ms: impl FnMut(u64) -> u64) {
         loop {
             let now_ms = self.core.environment.monotonic_ms();
@@ -62,6 +66,7 @@ mod tests {
             (throttle.wait_ms(5, 10), throttle.wait_ms(5, 5_009)),
             (Some(5), Some(5))
         );
+
         assert_eq!(
             throttle.wait_ms(5, 5_010),
             None,

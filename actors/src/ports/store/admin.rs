@@ -32,14 +32,16 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog>;
-    /// The queues with stuck tasks, or with waiting tasks and no running one. Owners share the `limit` equally.
+    /// The queues with stuck tasks, or with waiting tasks and no running one. Owners share the
+    /// `limit` equally.
     async fn troubled_queues(
         &self,
         stuck_before: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<QueueLoad>>;
-    /// Up to `limit` capabilities with queued tasks, and then as many of active agents with no load. In each list, those
-    /// of users come before those of the ownerless. A capability may be in both, and in several spellings.
+    /// Up to `limit` capabilities with queued tasks, and then as many of active agents with no
+    /// load. In each list, those of users come before those of the ownerless. A capability may be
+    /// in both, and in several spellings.
     async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, Load)>>;
     /// Returns names only for agents that are public or belong to `user`.
     async fn agent_names(

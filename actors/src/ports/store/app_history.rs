@@ -27,8 +27,9 @@ impl ChannelSpan {
 
 #[async_trait]
 pub trait AppHistoryStore: Send + Sync + 'static {
-    /// Stores messages in order, in one transaction, following [`muster_protocol::realtime::log::Batch`]. A result is
-    /// `None` if the app already has history for `channels_max` channels.
+    /// Stores messages in order, in one transaction, following
+    /// [`muster_protocol::realtime::log::Batch`]. A result is `None` if the app already has history
+    /// for `channels_max` channels.
     async fn publish(
         &self,
         publications: Vec<Publication>,
@@ -41,8 +42,8 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         retention: Retention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan>;
-    /// Messages with `after < number <= up_to`, in order, up to `count_max` and about `bytes_max`. Returns at least one
-    /// if any exists.
+    /// Messages with `after < number <= up_to`, in order, up to `count_max` and about `bytes_max`.
+    /// Returns at least one if any exists.
     async fn channel_messages(
         &self,
         channel: ChannelId,
@@ -52,8 +53,8 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<(MessageStamp, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
-    /// Uses up one saved position of a subscription. If a peer's connections have left several, returns the lowest and
-    /// keeps it for the other connections, so that none loses a message.
+    /// Uses up one saved position of a subscription. If a peer's connections have left several,
+    /// returns the lowest and keeps it for the other connections, so that none loses a message.
     async fn take_position(&self, key: SubscriptionKey, now: Timestamp)
     -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.

@@ -25,8 +25,8 @@ pub trait AppStore: Send + Sync + 'static {
     async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App>;
     /// Lists apps oldest first, restricted to `owner` if given.
     async fn apps(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>>;
-    /// Updates an app and, if given, its peer agents. `Conflict`: the app changed since it was read. `AlreadyExists`:
-    /// an agent is bound to another app.
+    /// Updates an app and, if given, its peer agents. `Conflict`: the app changed since it was
+    /// read. `AlreadyExists`: an agent is bound to another app.
     async fn save_app(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()>;
     /// The agents that are peers of an app.
     async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>>;

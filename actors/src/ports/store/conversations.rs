@@ -72,8 +72,8 @@ pub trait ConversationStore: Send + Sync + 'static {
         page: PageRequest,
     ) -> StoreResult<Page<Conversation>>;
 
-    /// Like [`Self::conversations`], for those that a search finds. It reads a bounded number of titles, so a page may be
-    /// short and still have a next one. `total` counts only the page.
+    /// Like [`Self::conversations`], for those that a search finds. It reads a bounded number of
+    /// titles, so a page may be short and still have a next one. `total` counts only the page.
     async fn search_conversations(
         &self,
         owner: ConversationOwner,
@@ -86,17 +86,21 @@ pub trait ConversationStore: Send + Sync + 'static {
         patch: ConversationPatch,
         now: Timestamp,
     ) -> StoreResult<Result<Conversation, Refusal>>;
-    /// Newest first. `NotFound`: the task is no turn of the conversation, or the cursor or the window's turn is not on its path.
+    /// Newest first. `NotFound`: the task is no turn of the conversation, or the cursor or the
+    /// window's turn is not on its path.
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
     /// The turn at which this turn's path begins.
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId>;
-    /// The newest turn on this turn's path that is not an instruction, without its input. The search ends after 400 turns.
+    /// The newest turn on this turn's path that is not an instruction, without its input. The
+    /// search ends after 400 turns.
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
 
-    /// The turn that follows `turn` or one of its retries on the path to `head`, if the turns from there on include one that
-    /// nobody could send again: an instruction, or a turn that steering messages became.
+    /// The turn that follows `turn` or one of its retries on the path to `head`, if the turns from
+    /// there on include one that nobody could send again: an instruction, or a turn that steering
+    /// messages became.
     async fn first_follower(&self, turn: TaskId, head: Position) -> StoreResult<Option<TaskId>>;
-    /// The state of the nearest completed turn before this one that has any, and before it those that it builds on.
+    /// The state of the nearest completed turn before this one that has any, and before it those
+    /// that it builds on.
     async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;
     /// Refused unless the keeper works on the turn, in this attempt.
     async fn keep_state(
@@ -120,8 +124,8 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<TurnEntry>>;
     /// Keeps the fold of an ended turn.
     async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()>;
-    /// Conversations that are deleted but not erased, and those with neither an open turn nor a new turn since
-    /// `idle_since`.
+    /// Conversations that are deleted but not erased, and those with neither an open turn nor a new
+    /// turn since `idle_since`.
     async fn conversations_to_delete(
         &self,
         idle_since: Timestamp,
@@ -129,13 +133,15 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<ConversationId>>;
     /// Marks the conversation as deleted.
     async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation>;
-    /// Likewise for those that have had no turn since `idle_since`, and are not in use. Returns those that are marked now.
+    /// Likewise for those that have had no turn since `idle_since`, and are not in use. Returns
+    /// those that are marked now.
     async fn delete_idle_conversations(
         &self,
         ids: Vec<ConversationId>,
         idle_since: Timestamp,
     ) -> StoreResult<Vec<Conversation>>;
-    /// Erases some more of these deleted conversations. `None` once nothing is left but what it skips.
+    /// Erases some more of these deleted conversations. `None` once nothing is left but what it
+    /// skips.
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,

@@ -84,7 +84,8 @@ pub struct ExpiredTasks {
 
 #[async_trait]
 pub trait ErasureStore: Send + Sync + 'static {
-    /// Deletes a batch of tasks, but no turns. PostgreSQL may pass a small `limit`. `None` if none follows the cursor.
+    /// Deletes a batch of tasks, but no turns. PostgreSQL may pass a small `limit`. `None` if none
+    /// follows the cursor.
     async fn expire_tasks(
         &self,
         ended_before: Timestamp,
@@ -98,7 +99,8 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Notes what the responses that older nodes have stored are about, so that erasure finds them.
     async fn index_responses(&self) -> StoreResult<()>;
 
-    /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked credentials.
+    /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked
+    /// credentials.
     async fn begin_erasure(
         &self,
         subject: Subject,

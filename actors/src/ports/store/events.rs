@@ -18,7 +18,8 @@ pub struct EventFilter {
     pub only_untaken: bool,
 }
 
-/// The tasks that an event for some tags reaches. With neither a client nor an owner, they are anybody's.
+/// The tasks that an event for some tags reaches. With neither a client nor an owner, they are
+/// anybody's.
 #[derive(Clone, Debug)]
 pub struct Recipients {
     /// Matches its tasks, and their descendants that `owner` has too.
@@ -45,8 +46,8 @@ pub trait EventStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<StoredEvent>>;
 
-    /// The next tasks that are open, or that a failure has stopped and no retry has continued. They come oldest first,
-    /// each with its client's owner.
+    /// The next tasks that are open, or that a failure has stopped and no retry has continued. They
+    /// come oldest first, each with its client's owner.
     async fn event_recipients(
         &self,
         recipients: Recipients,

@@ -1,4 +1,5 @@
-//! Storage of analytics figures. It is separate from the main store, so its writes never delay an acknowledgement.
+//! Storage of analytics figures. It is separate from the main store, so its writes never delay an
+//! acknowledgement.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::AgentId;
@@ -28,8 +29,8 @@ pub struct Query {
     pub from: Timestamp,
 }
 
-/// Capabilities tracked per agent and day; further ones count as `OTHER`. Together with each interval's retention, this
-/// bounds an agent's rows.
+/// Capabilities tracked per agent and day; further ones count as `OTHER`. Together with each
+/// interval's retention, this bounds an agent's rows.
 pub const CAPABILITIES_MAX: usize = 100;
 /// See [`CAPABILITIES_MAX`].
 pub const OTHER: &str = "(other)";
@@ -54,7 +55,8 @@ pub trait FigureStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<(AgentId, Figures)>>;
     /// Deletes about `rows_max` rows past their interval's retention. Returns the number deleted.
     async fn purge_figures(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;
-    /// Records a node's load, and returns the loads of all nodes that reported within [`LOAD_COUNTS_MS`].
+    /// Records a node's load, and returns the loads of all nodes that reported within
+    /// [`LOAD_COUNTS_MS`].
     async fn share_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>>;
     /// Deletes these agents' figures. In the global ones, these capabilities become [`OTHER`].
     async fn erase_figures(

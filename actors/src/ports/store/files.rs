@@ -26,7 +26,8 @@ pub struct FileReader {
     pub task: Option<TaskScope>,
 }
 
-/// The task for which a worker reads. Its input may name any file, so the worker's rights in other tasks do not count.
+/// The task for which a worker reads. Its input may name any file, so the worker's rights in other
+/// tasks do not count.
 #[derive(Clone, Debug)]
 pub struct TaskScope {
     /// The worker may read what these tasks and their children hold.
@@ -43,7 +44,8 @@ impl From<FileParty> for FileReader {
     }
 }
 
-/// Lets a task hold files. It comes before the task or chunk that refers to them is stored, which may then fail.
+/// Lets a task hold files. It comes before the task or chunk that refers to them is stored, which
+/// may then fail.
 #[derive(Clone, Debug)]
 pub struct Attachment {
     pub task: TaskId,
@@ -82,20 +84,23 @@ pub enum FileSelection {
 
 #[async_trait]
 pub trait FileStore: Send + Sync + 'static {
-    /// Records an upload before any of its bytes are written. Unless it goes on, it is deleted at `due_at`.
+    /// Records an upload before any of its bytes are written. Unless it goes on, it is deleted at
+    /// `due_at`.
     async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()>;
 
     /// `NotFound`: the upload was discarded.
     async fn add_piece(&self, file: FileId, piece: NewPiece, due_at: Timestamp) -> StoreResult<()>;
 
-    /// Makes the file readable. If its owner has the same file already, discards the upload and returns that one.
+    /// Makes the file readable. If its owner has the same file already, discards the upload and
+    /// returns that one.
     async fn finish_upload(
         &self,
         file: StoredFile,
         kept_until: Timestamp,
     ) -> StoreResult<StoredFile>;
 
-    /// The owner's oldest file that is the same as this one. It is kept until then, unless a task that holds it is deleted.
+    /// The owner's oldest file that is the same as this one. It is kept until then, unless a task
+    /// that holds it is deleted.
     async fn reuse_file(
         &self,
         file: StoredFile,
@@ -109,7 +114,8 @@ pub trait FileStore: Send + Sync + 'static {
 
     async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>>;
 
-    /// Changes nothing and returns a file that the reader may not read, if there is one. `LimitReached`: too many.
+    /// Changes nothing and returns a file that the reader may not read, if there is one.
+    /// `LimitReached`: too many.
     async fn attach_files(
         &self,
         attachment: Attachment,
@@ -132,8 +138,10 @@ pub trait FileStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<FileId>>;
 
-    /// Decides about such files. Returns those that are to be deleted; should that fail, they are due again in a minute.
+    /// Decides about such files. Returns those that are to be deleted; should that fail, they are
+    /// due again in a minute.
     async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>>;
-    /// Deletes a few pieces for each of these discarded files, or else their records. Returns whether the files are gone.
+    /// Deletes a few pieces for each of these discarded files, or else their records. Returns
+    /// whether the files are gone.
     async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool>;
 }

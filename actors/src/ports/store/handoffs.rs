@@ -10,8 +10,8 @@ use super::{Accepted, NewMessage, StoreResult};
 
 #[async_trait]
 pub trait HandoffStore: Send + Sync + 'static {
-    /// Atomically stores a message, its handoff and the new task, and posts the task's escrow. Stores nothing if the
-    /// message's idempotency key is known.
+    /// Atomically stores a message, its handoff and the new task, and posts the task's escrow.
+    /// Stores nothing if the message's idempotency key is known.
     async fn create_handoff(
         &self,
         message: NewMessage,
@@ -22,8 +22,8 @@ pub trait HandoffStore: Send + Sync + 'static {
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff>;
     /// The handoff that created a task, if any.
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>>;
-    /// Records the recipient's answer, or returns `None` for a repeat. Declining marks the task for cancellation. `Conflict`: the answer
-    /// is no longer allowed ([`Handoff::answered`]).
+    /// Records the recipient's answer, or returns `None` for a repeat. Declining marks the task for
+    /// cancellation. `Conflict`: the answer is no longer allowed ([`Handoff::answered`]).
     async fn answer_handoff(
         &self,
         id: MessageId,

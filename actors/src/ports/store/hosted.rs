@@ -11,12 +11,12 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// Classes, and the state and timers of their instances. A new claim on an instance fences off writes under older
-/// epochs.
+/// Classes, and the state and timers of their instances. A new claim on an instance fences off
+/// writes under older epochs.
 #[async_trait]
 pub trait HostedStore: Send + Sync + 'static {
-    /// Assigns an unowned class to the first of `owners`, who may own up to `most` classes. Updates `access` if the
-    /// class belongs to any of `owners`.
+    /// Assigns an unowned class to the first of `owners`, who may own up to `most` classes. Updates
+    /// `access` if the class belongs to any of `owners`.
     async fn claim_class(
         &self,
         name: SmolStr,
@@ -33,13 +33,15 @@ pub trait HostedStore: Send + Sync + 'static {
     ) -> StoreResult<AgentClass>;
     /// Deletes up to `rows_max` of a class's timers. Returns how many.
     async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize>;
-    /// Deletes up to `rows_max` rows of a class's data, and the class itself once none remain. Returns how many.
+    /// Deletes up to `rows_max` rows of a class's data, and the class itself once none remain.
+    /// Returns how many.
     async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize>;
     /// The names of an owner's classes.
     async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>>;
     /// Returns `None` for an unowned class.
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>>;
-    /// Claims an instance, fencing off earlier owners. `LimitReached`: it is new, and its class already has `most`.
+    /// Claims an instance, fencing off earlier owners. `LimitReached`: it is new, and its class
+    /// already has `most`.
     async fn claim_instance(&self, key: Key, now: Timestamp, most: usize) -> StoreResult<Claimed>;
     /// Whether an instance is awake or has stored something.
     async fn has_instance(&self, key: Key) -> StoreResult<bool>;
@@ -55,7 +57,8 @@ pub trait HostedStore: Send + Sync + 'static {
     async fn remove_instance(&self, key: Key) -> StoreResult<()>;
     /// An instance's SQLite file.
     async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>>;
-    /// Stores a timer, replacing any with the same id. Returns it, or the existing timer that it duplicates.
+    /// Stores a timer, replacing any with the same id. Returns it, or the existing timer that it
+    /// duplicates.
     async fn set_timer(&self, key: Key, epoch: u64, set: NewTimer) -> StoreResult<Timer>;
     /// A page of an instance's timers in firing order, or only the one with `id`.
     async fn timers(
@@ -67,8 +70,8 @@ pub trait HostedStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<Timer>>;
     /// Returns whether the timer existed.
     async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool>;
-    /// Takes an exclusive lease, expiring at `until`, on due timers of `classes`. Takes only the first of each
-    /// instance, since an instance's timers run sequentially.
+    /// Takes an exclusive lease, expiring at `until`, on due timers of `classes`. Takes only the
+    /// first of each instance, since an instance's timers run sequentially.
     async fn take_timers(
         &self,
         classes: Vec<SmolStr>,
@@ -78,7 +81,8 @@ pub trait HostedStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<DueTimer>>;
     /// Sets a new expiry on the timers' leases.
     async fn keep_timers(&self, taken: Vec<DueTimer>, until: Timestamp) -> StoreResult<()>;
-    /// Replaces a fired timer with `next`, or deletes it. Does nothing if it was changed or cancelled meanwhile.
+    /// Replaces a fired timer with `next`, or deletes it. Does nothing if it was changed or
+    /// cancelled meanwhile.
     async fn end_timer(&self, taken: DueTimer, next: Option<Timer>) -> StoreResult<()>;
 }
 
@@ -116,7 +120,8 @@ pub struct AgentClass {
     pub owner: ClassOwner,
     /// The access rule that the newest host declared.
     pub access: Access,
-    /// The rule under which a former owner's instances were written. The class is never more open than this.
+    /// The rule under which a former owner's instances were written. The class is never more open
+    /// than this.
     pub access_min: Access,
     /// Instances that are awake or have stored data.
     pub instances: u64,

@@ -21,7 +21,8 @@ pub struct KeyedRequest {
 
 #[async_trait]
 pub trait IdempotencyStore: Send + Sync + 'static {
-    /// Applies [`muster_protocol::base::idempotency::begin`]. Only one of several concurrent attempts runs.
+    /// Applies [`muster_protocol::base::idempotency::begin`]. Only one of several concurrent
+    /// attempts runs.
     async fn begin_request(
         &self,
         request: KeyedRequest,

@@ -16,7 +16,8 @@ pub trait InputSchemaStore: Send + Sync + 'static {
         changes: SchemaChanges,
         now: Timestamp,
     ) -> StoreResult<()>;
-    /// For each capability of active agents, the one that was set last. `of_all` ignores the search's audience.
+    /// For each capability of active agents, the one that was set last. `of_all` ignores the
+    /// search's audience.
     async fn input_schemas(
         &self,
         search: CapabilitySearch,

@@ -10,7 +10,8 @@ use super::StoreResult;
 
 #[async_trait]
 pub trait InterventionStore: Send + Sync + 'static {
-    /// Adds a question, unless the app has `open_max` open ones. Returns the original if `key` is a repeat.
+    /// Adds a question, unless the app has `open_max` open ones. Returns the original if `key` is a
+    /// repeat.
     async fn ask(
         &self,
         app: AppId,
@@ -35,7 +36,8 @@ pub trait InterventionStore: Send + Sync + 'static {
         now: Timestamp,
         most: usize,
     ) -> StoreResult<Vec<(AppId, Intervention)>>;
-    /// Deletes up to `rows_max` questions settled before `settled_before`. Returns the number deleted.
+    /// Deletes up to `rows_max` questions settled before `settled_before`. Returns the number
+    /// deleted.
     async fn purge_interventions(
         &self,
         settled_before: Timestamp,

@@ -1,6 +1,7 @@
 //! Storage of messages between agents, and of each recipient's queue.
 //!
-//! The store counts each delivery attempt once, however many nodes try to push, and counts none for a settled message.
+//! The store counts each delivery attempt once, however many nodes try to push, and counts none for
+//! a settled message.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, MessageId, UserId};
@@ -76,7 +77,8 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// Sums per-sender `(messages, bytes)`, and lists the senders that reach either threshold in `heavy`.
+    /// Sums per-sender `(messages, bytes)`, and lists the senders that reach either threshold in
+    /// `heavy`.
     #[must_use]
     pub fn of(
         senders: impl Iterator<Item = (AgentId, (usize, usize))>,
@@ -152,8 +154,8 @@ pub struct MessageFilter {
 pub trait MessageStore: Send + Sync + 'static {
     /// Stores messages in order, in one transaction. Returns a result for each.
     async fn accept_messages(&self, new: Vec<NewMessage>) -> StoreResult<Vec<Accepted>>;
-    /// Records verdicts in one transaction, and returns each message's resulting status. `NotFound`: that agent has no
-    /// such message.
+    /// Records verdicts in one transaction, and returns each message's resulting status.
+    /// `NotFound`: that agent has no such message.
     async fn settle_messages(&self, settle: Vec<Settle>) -> StoreResult<Vec<StoreResult<Outcome>>>;
     async fn message(&self, id: MessageId) -> StoreResult<Message>;
     /// Messages, newest first. The total is capped at [`COUNTED_MAX`](super::COUNTED_MAX).
@@ -162,9 +164,10 @@ pub trait MessageStore: Send + Sync + 'static {
         filter: MessageFilter,
         page: PageRequest,
     ) -> StoreResult<Page<Message>>;
-    /// Returns an agent's oldest unsettled messages not in `known`, and whether there may be more. Limited to
-    /// `count_max` and about `bytes_max`, but at least one if any exists. Counts the first delivery attempt if not yet
-    /// counted. An at-most-once message is returned to only one caller.
+    /// Returns an agent's oldest unsettled messages not in `known`, and whether there may be more.
+    /// Limited to `count_max` and about `bytes_max`, but at least one if any exists. Counts the
+    /// first delivery attempt if not yet counted. An at-most-once message is returned to only one
+    /// caller.
     async fn fetch_mail(
         &self,
         to: AgentId,
@@ -173,7 +176,8 @@ pub trait MessageStore: Send + Sync + 'static {
         bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)>;
-    /// Counts a retry for each message, unless already counted. Returns the unsettled ones in seq order.
+    /// Counts a retry for each message, unless already counted. Returns the unsettled ones in seq
+    /// order.
     async fn retry_mail(
         &self,
         to: AgentId,
@@ -187,35 +191,38 @@ pub trait MessageStore: Send + Sync + 'static {
         seqs: Vec<u64>,
         bytes_max: usize,
     ) -> StoreResult<Vec<Mail>>;
-    /// Dead-letters the unsettled messages among `seqs` that have exhausted their retries, and returns them.
+    /// Dead-letters the unsettled messages among `seqs` that have exhausted their retries, and
+    /// returns them.
     async fn fail_mail(
         &self,
         to: AgentId,
         seqs: Vec<u64>,
         now: Timestamp,
     ) -> StoreResult<Vec<Outcome>>;
-    /// Requeues messages as never pushed, because no subscriber received them. Skips those with attempts counted after
-    /// `pushed`.
+    /// Requeues messages as never pushed, because no subscriber received them. Skips those with
+    /// attempts counted after `pushed`.
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()>;
     /// Requeues a dead letter as never pushed. `Conflict`: it is not a dead letter, or has expired.
     async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<Message>;
     /// Whether a sender's idempotency key matches an unexpired message.
     async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool>;
-    /// Measures an agent's queue, up to the oldest `most` messages. For `heavy`, see [`Waiting::of`].
+    /// Measures an agent's queue, up to the oldest `most` messages. For `heavy`, see
+    /// [`Waiting::of`].
     async fn waiting_mail(
         &self,
         to: AgentId,
         most: usize,
         heavy: (usize, usize),
     ) -> StoreResult<Waiting>;
-    /// Drops the payloads of up to `rows_max` messages past retention, oldest first. Returns their number, and those
-    /// whose status became expired.
+    /// Drops the payloads of up to `rows_max` messages past retention, oldest first. Returns their
+    /// number, and those whose status became expired.
     async fn expire_messages(
         &self,
         now: Timestamp,
         rows_max: usize,
     ) -> StoreResult<(usize, Vec<Outcome>)>;
-    /// Deletes up to `rows_max` messages that expired before `expired_before`, oldest first. Returns the count.
+    /// Deletes up to `rows_max` messages that expired before `expired_before`, oldest first.
+    /// Returns the count.
     async fn purge_messages(
         &self,
         expired_before: Timestamp,

@@ -23,7 +23,8 @@ pub struct NegotiationFilter {
 pub trait NegotiationStore: Send + Sync + 'static {
     /// Stores the seed of the server's signing key unless one exists. Returns the stored seed.
     async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]>;
-    /// `AlreadyExists`: the id is taken. `LimitReached`: the initiator has `open_max` open negotiations.
+    /// `AlreadyExists`: the id is taken. `LimitReached`: the initiator has `open_max` open
+    /// negotiations.
     async fn create_negotiation(
         &self,
         negotiation: Negotiation,
@@ -37,7 +38,8 @@ pub trait NegotiationStore: Send + Sync + 'static {
         filter: NegotiationFilter,
         page: PageRequest,
     ) -> StoreResult<Page<Negotiation>>;
-    /// Atomically updates a negotiation and adds its agreement, if any. `Conflict`: `version` is stale.
+    /// Atomically updates a negotiation and adds its agreement, if any. `Conflict`: `version` is
+    /// stale.
     async fn change_negotiation(
         &self,
         version: u64,

@@ -1,4 +1,5 @@
-//! Storage of how far agents and users have received task notifications, and queries for what they missed.
+//! Storage of how far agents and users have received task notifications, and queries for what they
+//! missed.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::Owner;
@@ -9,8 +10,9 @@ use super::StoreResult;
 
 #[async_trait]
 pub trait NewsStore: Send + Sync + 'static {
-    /// Returns the reader's stored cursor, if any, and its task events since: the newest `limit` of each kind. `until`
-    /// is the starting point for a reader without a cursor. Events before `oldest` are never returned.
+    /// Returns the reader's stored cursor, if any, and its task events since: the newest `limit` of
+    /// each kind. `until` is the starting point for a reader without a cursor. Events before
+    /// `oldest` are never returned.
     async fn task_news(
         &self,
         reader: Owner,

@@ -11,8 +11,8 @@ use super::{Page, PageRequest, StoreResult};
 
 #[async_trait]
 pub trait PaymentStore: Send + Sync + 'static {
-    /// Atomically adds a channel and posts its opener's deposit. `AlreadyExists`: the id is taken. `LimitReached`: the
-    /// opener has opened `live_max` channels that are still live.
+    /// Atomically adds a channel and posts its opener's deposit. `AlreadyExists`: the id is taken.
+    /// `LimitReached`: the opener has opened `live_max` channels that are still live.
     async fn create_payment_channel(
         &self,
         channel: Channel,
@@ -32,7 +32,8 @@ pub trait PaymentStore: Send + Sync + 'static {
         status: ChannelStatus,
         page: PageRequest,
     ) -> StoreResult<Page<Channel>>;
-    /// Atomically updates a channel, posts `entry` and adds `receipt`. `Conflict`: `version` is stale.
+    /// Atomically updates a channel, posts `entry` and adds `receipt`. `Conflict`: `version` is
+    /// stale.
     async fn save_payment_channel(
         &self,
         version: u64,

@@ -12,8 +12,8 @@ use super::StoreResult;
 pub trait RuleStore: Send + Sync + 'static {
     async fn rules(&self, owner: UserId) -> StoreResult<RuleSet>;
 
-    /// Sets or deletes a rule. It counts the claims that are alive, and makes the owner's wait lanes due.
-    /// `LimitReached`: the owner's rules would be too many or too large.
+    /// Sets or deletes a rule. It counts the claims that are alive, and makes the owner's wait
+    /// lanes due. `LimitReached`: the owner's rules would be too many or too large.
     async fn change_rule(
         &self,
         owner: UserId,

@@ -13,7 +13,8 @@ use super::{Page, PageRequest, StoreResult};
 pub struct Declaration {
     /// The schedule as it is if it is new.
     pub schedule: Schedule,
-    /// The task whose worker declares it. It must still be open, or the schedule could outlive an erasure.
+    /// The task whose worker declares it. It must still be open, or the schedule could outlive an
+    /// erasure.
     pub by: Option<TaskId>,
     pub per_agent: Limit,
     pub per_end_user: Limit,

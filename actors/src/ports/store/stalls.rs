@@ -20,15 +20,16 @@ pub struct UnattendedTask {
 
 #[async_trait]
 pub trait StallStore: Send + Sync + 'static {
-    /// Open tasks unchanged since `before` whose providers were last seen before it (or are still online), paged by id.
-    /// Excludes tasks already marked as stalled.
+    /// Open tasks unchanged since `before` whose providers were last seen before it (or are still
+    /// online), paged by id. Excludes tasks already marked as stalled.
     async fn tasks_left_alone(
         &self,
         before: Timestamp,
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>>;
-    /// Recorded stalls, paged by task id. `chunks` is the maximum value if the task has since ended or been reassigned.
+    /// Recorded stalls, paged by task id. `chunks` is the maximum value if the task has since ended
+    /// or been reassigned.
     async fn stalls(&self, after: Option<TaskId>, limit: usize)
     -> StoreResult<Vec<UnattendedTask>>;
     /// Marks an open task as stalled and returns it, at most once per provider.

@@ -29,7 +29,8 @@ pub struct StepList {
 
 #[async_trait]
 pub trait StepStore: Send + Sync + 'static {
-    /// A page of whole records from a number on, with the outcomes that waiting ones have not taken yet.
+    /// A page of whole records from a number on, with the outcomes that waiting ones have not taken
+    /// yet.
     async fn step_records(
         &self,
         task: TaskId,
@@ -45,7 +46,8 @@ pub trait StepStore: Send + Sync + 'static {
     async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>>;
     /// Counts the task's cleanups, and looks for the one with this id.
     async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals>;
-    /// The retry that carries this task's work on, usually the last of its chain. It may have been deleted since.
+    /// The retry that carries this task's work on, usually the last of its chain. It may have been
+    /// deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// The child that a retry's record continues.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
@@ -53,13 +55,15 @@ pub trait StepStore: Send + Sync + 'static {
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;
     /// Whether the worker holds a retry that has taken this ended child over from an earlier task.
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
-    /// A task's log with each line's writer, oldest first; with a key, only the lines of that record.
+    /// A task's log with each line's writer, oldest first; with a key, only the lines of that
+    /// record.
     async fn log_lines(
         &self,
         task: TaskId,
         key: Option<String>,
     ) -> StoreResult<Vec<(AgentId, LogLine)>>;
-    /// Tasks that wait after an attempt, and that this agent has held or its owner's agents have submitted; newest first.
+    /// Tasks that wait after an attempt, and that this agent has held or its owner's agents have
+    /// submitted; newest first.
     async fn parked_tasks(
         &self,
         agent: AgentId,

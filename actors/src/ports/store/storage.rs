@@ -13,7 +13,8 @@ use super::StoreResult;
 /// `None` stands for all ownerless agents and anonymous instances together.
 pub type QuotaOwner = Option<UserId>;
 
-/// What a task, an agent or a negotiation counts beside its content, for its other columns, rows and indexes.
+/// What a task, an agent or a negotiation counts beside its content, for its other columns, rows
+/// and indexes.
 pub const RECORD_BYTES: usize = 1_024;
 /// Like [`RECORD_BYTES`], for a chunk, a message and other small rows.
 pub const ROW_BYTES: usize = 128;

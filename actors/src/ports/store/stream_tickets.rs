@@ -1,4 +1,5 @@
-//! Storage of stream tickets, which let a client that cannot send a credential read one task's event stream.
+//! Storage of stream tickets, which let a client that cannot send a credential read one task's
+//! event stream.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::{Owner, SecretHash};
@@ -23,22 +24,23 @@ pub struct StreamTicket {
     pub is_used: bool,
     /// Extended on use.
     pub expires_at: Timestamp,
-    /// Set if an end user made it. `maker` then means nothing, and `owner` is an id that counts that user's tickets.
+    /// Set if an end user made it. `maker` then means nothing, and `owner` is an id that counts
+    /// that user's tickets.
     pub end_user: Option<Identity>,
 }
 
 #[async_trait]
 pub trait StreamTicketStore: Send + Sync + 'static {
-    /// Adds a ticket and deletes some expired ones. If the owner has `tickets_max`, evicts the least recently used
-    /// ticket, or the oldest if none has been used.
+    /// Adds a ticket and deletes some expired ones. If the owner has `tickets_max`, evicts the
+    /// least recently used ticket, or the oldest if none has been used.
     async fn create_stream_ticket(
         &self,
         ticket: StreamTicket,
         tickets_max: usize,
         now: Timestamp,
     ) -> StoreResult<()>;
-    /// Redeems an unexpired ticket and extends it to `until`, but not far past the task's end. Returns the ticket as it
-    /// was before the update.
+    /// Redeems an unexpired ticket and extends it to `until`, but not far past the task's end.
+    /// Returns the ticket as it was before the update.
     async fn use_stream_ticket(
         &self,
         hash: SecretHash,

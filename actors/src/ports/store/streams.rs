@@ -95,9 +95,10 @@ pub type AppendDone = Box<dyn FnOnce(StoreResult<()>) + Send>;
 /// The logs of task streams.
 #[async_trait]
 pub trait StreamStore: Send + Sync + 'static {
-    /// Claims a stream, after all appends already submitted to this store. Returns its head with the newest chunks that
-    /// fit the limits. The new epoch exceeds all earlier ones in the database, and older epochs are fenced off even if
-    /// the new owner never writes. An ended task's stream is read-only: it is not claimed, and the epoch is 0.
+    /// Claims a stream, after all appends already submitted to this store. Returns its head with
+    /// the newest chunks that fit the limits. The new epoch exceeds all earlier ones in the
+    /// database, and older epochs are fenced off even if the new owner never writes. An ended
+    /// task's stream is read-only: it is not claimed, and the epoch is 0.
     async fn claim_stream(
         &self,
         task: TaskId,
@@ -111,15 +112,16 @@ pub trait StreamStore: Send + Sync + 'static {
         chunks_max: usize,
         bytes_max: usize,
     ) -> StoreResult<StreamHead>;
-    /// Records which node should own a stream, after the owner's appends. Returns `false` and does not, if the epoch is stale
-    /// or a node runs that knows no such rule.
+    /// Records which node should own a stream, after the owner's appends. Returns `false` and does
+    /// not, if the epoch is stale or a node runs that knows no such rule.
     async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr)
     -> StoreResult<bool>;
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;
-    /// Queues an append, waiting only for queue capacity. `done` is called once the chunks are durable, for each task in
-    /// submission order.
+    /// Queues an append, waiting only for queue capacity. `done` is called once the chunks are
+    /// durable, for each task in submission order.
     async fn append_chunks(&self, append: Append, done: AppendDone);
-    /// Chunks with `after < seq <= upto`, oldest first, up to about `bytes_max`. Returns at least one if any exists.
+    /// Chunks with `after < seq <= upto`, oldest first, up to about `bytes_max`. Returns at least
+    /// one if any exists.
     async fn read_chunks(
         &self,
         task: TaskId,
@@ -133,7 +135,7 @@ pub trait StreamStore: Send + Sync + 'static {
         task: TaskId,
         keys: &[SmolStr],
     ) -> StoreResult<Vec<(SmolStr, u64)>>;
-    /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, each task's oldest first. Returns the
-    /// number deleted, 0 once none are left.
+    /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, each task's
+    /// oldest first. Returns the number deleted, 0 once none are left.
     async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

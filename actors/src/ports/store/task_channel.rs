@@ -19,8 +19,8 @@ pub struct ChannelState {
     pub input: StreamState,
     pub output: StreamState,
     pub checkpoint: Option<Checkpoint>,
-    /// The agents notified of the client's stream and of the provider's. `None`: the stream began before this was
-    /// recorded.
+    /// The agents notified of the client's stream and of the provider's. `None`: the stream began
+    /// before this was recorded.
     pub heard_by: [Option<AgentId>; 2],
 }
 
@@ -65,7 +65,8 @@ pub enum ChunkRange {
         /// Chunks with a higher arrival number are excluded.
         nth_max: u64,
     },
-    /// Out-of-order chunks: those with a seq between `after` and `than` that arrived after chunk `than`.
+    /// Out-of-order chunks: those with a seq between `after` and `than` that arrived after chunk
+    /// `than`.
     Late {
         than: u64,
         after: Option<u64>,

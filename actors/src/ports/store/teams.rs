@@ -20,8 +20,8 @@ pub trait TeamStore: Send + Sync + 'static {
         key: u64,
         since: Timestamp,
     ) -> StoreResult<Option<Team>>;
-    /// Stores the next version of a team and adds `entries`, retaining the newest within `count_max` and `bytes_max`.
-    /// `Conflict`: the stored version is not the preceding one.
+    /// Stores the next version of a team and adds `entries`, retaining the newest within
+    /// `count_max` and `bytes_max`. `Conflict`: the stored version is not the preceding one.
     async fn save_team(
         &self,
         team: Team,
@@ -32,7 +32,8 @@ pub trait TeamStore: Send + Sync + 'static {
     ) -> StoreResult<()>;
     /// The teams an agent belongs to.
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>>;
-    /// A team's entries, optionally of one kind. With `terms`, only knowledge entries that match all of them.
+    /// A team's entries, optionally of one kind. With `terms`, only knowledge entries that match
+    /// all of them.
     async fn team_entries(
         &self,
         team: TeamId,

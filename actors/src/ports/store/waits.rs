@@ -22,7 +22,8 @@ pub trait WaitStore: Send + Sync + 'static {
     /// Up to `limit` of a task's open descendants, also those below a task that has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
 
-    /// An open retry of one of an ended task's descendants, which a client has started since that descendant's parent ended.
+    /// An open retry of one of an ended task's descendants, which a client has started since that
+    /// descendant's parent ended.
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// Up to `limit` of the open descendants of all of a conversation's turns.
     async fn open_children_in(

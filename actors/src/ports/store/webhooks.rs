@@ -1,5 +1,5 @@
-//! Storage of webhooks and deliveries. A delivery is queued in the transaction that causes its event: see
-//! `create_task`, `finish_task` and the like in the backends.
+//! Storage of webhooks and deliveries. A delivery is queued in the transaction that causes its
+//! event: see `create_task`, `finish_task` and the like in the backends.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::Owner;
@@ -58,8 +58,9 @@ pub struct AttemptEntry {
 /// Webhooks, their pending deliveries and their attempt logs.
 #[async_trait]
 pub trait WebhookStore: Send + Sync + 'static {
-    /// Adds a webhook, unless its owner has `webhooks_max`. Returns it as stored, with the expiry of the credential
-    /// that created it. `NotFound`: that credential is no longer live, or its agent is stopped.
+    /// Adds a webhook, unless its owner has `webhooks_max`. Returns it as stored, with the expiry
+    /// of the credential that created it. `NotFound`: that credential is no longer live, or its
+    /// agent is stopped.
     async fn create_webhook(&self, webhook: Webhook, webhooks_max: usize) -> StoreResult<Webhook>;
     /// Webhooks, oldest first.
     async fn webhooks(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>>;
@@ -68,8 +69,9 @@ pub trait WebhookStore: Send + Sync + 'static {
     async fn delete_webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()>;
     /// Queues a delivery for one webhook, regardless of its subscriptions.
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()>;
-    /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. No tenant gets more than
-    /// `share` leases at once. The claims are identified by `lease` and expire at `until`.
+    /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. No tenant
+    /// gets more than `share` leases at once. The claims are identified by `lease` and expire at
+    /// `until`.
     async fn claim_deliveries(
         &self,
         now: Timestamp,
@@ -78,7 +80,8 @@ pub trait WebhookStore: Send + Sync + 'static {
         limit: usize,
         share: usize,
     ) -> StoreResult<Vec<Claim>>;
-    /// Whether the webhook is still live, the delivery is still pending, and no other sender has claimed it.
+    /// Whether the webhook is still live, the delivery is still pending, and no other sender has
+    /// claimed it.
     async fn is_claimed(
         &self,
         webhook: WebhookId,
@@ -86,8 +89,8 @@ pub trait WebhookStore: Send + Sync + 'static {
         lease: u64,
         now: Timestamp,
     ) -> StoreResult<bool>;
-    /// Records an attempt and releases the lease. `Conflict`: the lease was lost; the new holder records its own
-    /// result.
+    /// Records an attempt and releases the lease. `Conflict`: the lease was lost; the new holder
+    /// records its own result.
     async fn settle_delivery(
         &self,
         webhook: WebhookId,

@@ -69,12 +69,12 @@ pub struct WorkGroup {
 
 #[async_trait]
 pub trait WorkStore: Send + Sync + 'static {
-    /// Like `create_task`, for [`Job::new_task`]. Returns the task's position if it waits for a worker. No job of its
-    /// lane waits below position `floor`.
+    /// Like `create_task`, for [`Job::new_task`]. Returns the task's position if it waits for a
+    /// worker. No job of its lane waits below position `floor`.
     async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>>;
 
-    /// Locks what a batch concerns, has `muster-protocol`'s assigner decide, and writes the result. Tasks end and payments
-    /// settle in the same transaction.
+    /// Locks what a batch concerns, has `muster-protocol`'s assigner decide, and writes the result.
+    /// Tasks end and payments settle in the same transaction.
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult>;
 
     /// Applies a batch that adds one child, and stores the origin if the parent accepts that child.
@@ -86,7 +86,8 @@ pub trait WorkStore: Send + Sync + 'static {
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork>;
 
-    /// Claims of other holders that were last seen before `before` or share `name`. Deletes those without claims.
+    /// Claims of other holders that were last seen before `before` or share `name`. Deletes those
+    /// without claims.
     async fn orphans(
         &self,
         me: u64,
@@ -95,8 +96,8 @@ pub trait WorkStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<Orphan>>;
 
-    /// The lowest position of each of `lanes` that has waiting work. With `named`, also returns 0 for providers with
-    /// pending tasks.
+    /// The lowest position of each of `lanes` that has waiting work. With `named`, also returns 0
+    /// for providers with pending tasks.
     async fn lowest_positions(
         &self,
         lanes: Vec<Lane>,
@@ -115,8 +116,8 @@ pub trait WorkStore: Send + Sync + 'static {
     /// How much open work a user, an agent without an owner or an app has.
     async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64>;
 
-    /// Counts for `lanes` and for the lanes where `owner` has work. Empty lanes, and those of named providers, are
-    /// omitted.
+    /// Counts for `lanes` and for the lanes where `owner` has work. Empty lanes, and those of named
+    /// providers, are omitted.
     async fn lane_counts(
         &self,
         owner: [u8; 16],
@@ -143,10 +144,12 @@ pub trait WorkStore: Send + Sync + 'static {
     /// Records that a member has joined its team's channel. Returns `true` the first time.
     async fn note_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool>;
 
-    /// Tasks of a client, or of a user's agents, that ran out of tries or time and were not retried.
+    /// Tasks of a client, or of a user's agents, that ran out of tries or time and were not
+    /// retried.
     async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>>;
 
-    /// Records that a group has a member. `LimitReached`: the group is new, and its app has `groups_max`.
+    /// Records that a group has a member. `LimitReached`: the group is new, and its app has
+    /// `groups_max`.
     async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()>;
 
     /// Groups that had a member since a time.

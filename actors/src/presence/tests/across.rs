@@ -49,27 +49,32 @@ fn what_is_tracked_on_one_node_is_told_on_all_and_once() {
                 .track("t", format!("k{n}"), shown(n))
         })
         .collect();
+
     fleet.settle();
     tracked[3].update(&shown(100));
     fleet.settle();
     tracked.truncate(10);
+
     // One of the same key on another node is a second meta.
     let second = fleet.nodes[2].presence.track("t", "k0", shown(0));
     fleet.settle();
     watchers.push(fleet.watch(0, "t"));
     drop(early);
     fleet.settle();
+
     for watcher in &mut watchers {
         watcher.sync();
         let keys = watcher.keys();
         assert_eq!((keys.len(), keys["k0"], keys["k3"]), (10, 2, 1), "{keys:?}");
     }
+
     assert!(
         watchers
             .iter()
             .all(|watcher| watcher.held == watchers[0].held),
         "the same references everywhere"
     );
+
     drop(second);
     drop(tracked);
     fleet.settle();
@@ -92,6 +97,7 @@ fn a_join_and_a_leave_are_one_diff_on_another_node() {
                 .track("t", format!("k{n}"), shown(n))
         })
         .collect();
+
     fleet.settle();
     assert_eq!(watcher.sync(), ["presence_diff"]);
     assert_eq!(watcher.held.len(), 200);
@@ -113,6 +119,7 @@ fn a_node_that_is_gone_takes_its_entries_in_one_diff_for_each_topic() {
             .presence
             .track(topic, format!("k{n}"), shown(n))
     };
+
     let tracked: Vec<_> = (0..100)
         .flat_map(|n| [track(n, "t"), track(n, "u")])
         .collect();
@@ -124,8 +131,10 @@ fn a_node_that_is_gone_takes_its_entries_in_one_diff_for_each_topic() {
             watcher.held.len()
         })
         .collect();
+
     assert_eq!(held, [101, 100, 101]);
     let gone = fleet.kill(0);
+
     // A flush after every single command shows that it is one.
     fleet.nodes.iter().for_each(|node| node.work_singly(|| ()));
     fleet.settle();
@@ -133,6 +142,7 @@ fn a_node_that_is_gone_takes_its_entries_in_one_diff_for_each_topic() {
         assert_eq!(watcher.sync(), ["presence_diff"]);
         assert_eq!(watcher.held.len(), left);
     }
+
     // The node restarts as a new incarnation, so none of its old entries come back.
     fleet.start(0, 2);
     fleet.settle();
@@ -161,9 +171,11 @@ fn what_was_lost_is_repaired_at_the_next_digest_and_at_once_after_a_reset() {
         } else {
             fleet.second();
         }
+
         fleet.settle();
         watcher.sync();
         assert_eq!(watcher.held.len(), 1);
+
         // A later change that arrives shows the gap before it by itself.
         tracked.push(fleet.nodes[0].presence.track("t", "second", shown(0)));
         fleet.nodes[0].work();
@@ -186,6 +198,7 @@ fn nodes_that_lost_each_other_come_together_again() {
     fleet.settle();
     watchers.iter_mut().for_each(|watcher| drop(watcher.sync()));
     assert_eq!([watchers[0].held.len(), watchers[1].held.len()], [1, 0]);
+
     let second = fleet.nodes[1].presence.track("t", "second", shown(0));
     fleet.settle();
     fleet.link(&a, &b);
@@ -209,6 +222,7 @@ fn an_event_about_an_agent_is_told_on_all_nodes_after_its_change() {
     fleet.settle();
     assert_eq!(watchers[1].sync(), ["presence_diff", event::AGENT_UPDATED]);
     assert_eq!(watchers[0].sync().len(), 2);
+
     // The change is lost, the event is not: it waits.
     tracked.update(&shown(2));
     fleet.nodes[0].work();
@@ -235,6 +249,7 @@ fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
     let mut fleet = Fleet::with(2, limits);
     let mut watcher = fleet.watch(1, "t");
     fleet.settle();
+
     let tracked: Vec<_> = (0..100)
         .map(|n| {
             fleet.nodes[0]
@@ -242,14 +257,17 @@ fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
                 .track("t", format!("k{n}"), shown(n))
         })
         .collect();
+
     fleet.nodes[0].work();
     fleet.deliver();
     assert!(fleet.nodes[1].metric("inbox") > 0);
     assert!(fleet.nodes[1].presence.said_bytes.load(Ordering::Relaxed) <= 3_000);
+
     for _ in 0..40 {
         fleet.settle();
         fleet.second();
     }
+
     fleet.settle();
     watcher.sync();
     assert_eq!(watcher.held.len(), 100);
@@ -260,7 +278,8 @@ fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
     drop(tracked);
 }
 
-/// Topics that nobody here watches take little memory, and a new watcher still sees all their entries.
+/// Topics that nobody here watches take little memory, and a new watcher still sees all their
+/// entries.
 #[test]
 fn a_topic_sleeps_while_nobody_watches_it() {
     let mut fleet = Fleet::new(2);
@@ -270,6 +289,7 @@ fn a_topic_sleeps_while_nobody_watches_it() {
     let count = |fleet: &Fleet| fleet.nodes[1].presence.state.lock().topics.len();
     fleet.settle();
     assert_eq!(count(&fleet), 1, "the one with many");
+
     let mut watchers = [fleet.watch(1, "topic 5"), fleet.watch(1, "many")];
     fleet.settle();
     assert_eq!(count(&fleet), 2);
@@ -280,18 +300,21 @@ fn a_topic_sleeps_while_nobody_watches_it() {
     fleet.settle();
     assert_eq!(watchers[0].sync(), ["presence_diff"]);
     drop(watchers);
+
     let own = fleet.nodes[1].presence.track("topic 5", "k", shown(2));
     fleet.settle();
     assert_eq!(count(&fleet), 2, "somebody of this node is on it");
     drop(own);
     fleet.settle();
     assert_eq!(count(&fleet), 1);
+
     let mut watchers = [5, 6, 7].map(|n| fleet.watch(1, &format!("topic {n}")));
     fleet.settle();
     for watcher in &mut watchers {
         watcher.sync();
         assert_eq!(watcher.held.len(), 1);
     }
+
     drop((watchers, tracked));
     fleet.settle();
     assert_eq!(count(&fleet), 0);
@@ -312,12 +335,14 @@ fn a_peer_shows_no_more_entries_than_it_may() {
                 .track("t", format!("k{n}"), shown(n))
         })
         .collect();
+
     fleet.settle();
     watcher.sync();
     assert_eq!(
         (watcher.held.len(), fleet.nodes[1].metric("entries")),
         (10, 5)
     );
+
     assert_eq!(
         fleet.nodes[1]
             .presence
@@ -326,6 +351,7 @@ fn a_peer_shows_no_more_entries_than_it_may() {
             .get(),
         10
     );
+
     tracked.drain(..8);
     fleet.settle();
     fleet.second();
@@ -344,6 +370,7 @@ fn being_online_is_a_matter_of_all_nodes() {
     let there = appear(b, &seen);
     let draft = appear(a, &unpublished);
     fleet.settle();
+
     for node in [a, b] {
         assert!(node.online.contains(seen.id) && node.online.contains(unpublished.id));
         assert_eq!(node.online.ids(), HashSet::from([seen.id, unpublished.id]));
@@ -359,6 +386,7 @@ fn being_online_is_a_matter_of_all_nodes() {
             [seen.id],
             "once, if online twice"
         );
+
         assert_eq!(
             (
                 found[0].name.as_str(),
@@ -367,6 +395,7 @@ fn being_online_is_a_matter_of_all_nodes() {
             ),
             ("Agent 1", "did:x:1", true)
         );
+
         let found = node.online.find(
             &query(r#"{"filters":{"max_price":"0.5"}}"#),
             &Viewer::default(),
@@ -386,12 +415,14 @@ fn being_online_is_a_matter_of_all_nodes() {
             "nor who is not published"
         );
     }
+
     assert!(a.online.is_here(unpublished.id) && !b.online.is_here(unpublished.id));
     assert_eq!(
         b.presence.metrics.agents_online.get(),
         1,
         "the metric is of this node"
     );
+
     // The agent leaves this node but is still on another, so it stays online.
     drop(here);
     fleet.settle();
@@ -409,6 +440,7 @@ fn being_online_is_a_matter_of_all_nodes() {
         b.online.take_gone(0).into_keys().collect::<Vec<_>>(),
         [seen.id]
     );
+
     assert_eq!(
         a.online.take_gone(0).into_keys().collect::<Vec<_>>(),
         [unpublished.id]
@@ -424,6 +456,7 @@ fn publishing_an_agent_does_not_take_it_offline_in_between() {
     fleet.settle();
     watcher.sync();
     assert!(watcher.held.is_empty());
+
     for (status, shown, ms) in [(AgentStatus::Active, 1, 1), (AgentStatus::Inactive, 0, 2)] {
         let changed = Agent {
             status,
@@ -431,6 +464,7 @@ fn publishing_an_agent_does_not_take_it_offline_in_between() {
             ..draft.clone()
         };
         fleet.nodes[0].online.refresh(&Arc::new(changed));
+
         loop {
             let look = || assert!(fleet.nodes[1].online.contains(draft.id));
             fleet.nodes.iter().for_each(|node| node.work_singly(look));
@@ -438,9 +472,11 @@ fn publishing_an_agent_does_not_take_it_offline_in_between() {
                 break;
             }
         }
+
         watcher.sync();
         assert_eq!(watcher.held.len(), shown);
     }
+
     drop(appearance);
 }
 
@@ -452,6 +488,7 @@ fn agents_of_a_node_that_is_gone_were_last_seen_by_one_of_the_others() {
         .iter()
         .map(|agent| appear(&fleet.nodes[0], agent))
         .collect();
+
     // One of them is on another node too.
     let other = appear(&fleet.nodes[2], &agents[0]);
     fleet.settle();
@@ -478,6 +515,7 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
     let mut watcher = fleet.watch(0, DISCOVERY);
     fleet.settle();
     watcher.sync();
+
     let renamed = Agent {
         name: "New".into(),
         updated_at: before.updated_at.plus_ms(5),
@@ -486,6 +524,7 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
     let [a, b] = [&fleet.nodes[0].online, &fleet.nodes[1].online];
     a.refresh(&Arc::new(renamed.clone()));
     assert!(!a.changed_elsewhere(before.id), "it has no connection here");
+
     let changes = b.changes();
     assert!(b.changed_elsewhere(before.id));
     assert_ne!(
@@ -493,6 +532,7 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
         changes,
         "who reads a record meanwhile reads it again"
     );
+
     b.refresh(&Arc::new(renamed));
     // An older reading comes late.
     b.refresh(&Arc::new(before.clone()));
@@ -525,6 +565,7 @@ fn every_watcher_of_every_node_converges() {
         let mut tracked: Vec<(usize, Tracked)> = Vec::new();
         let mut watchers = Vec::new();
         let topic = |which: usize| ["t", "few"][usize::from(which.is_multiple_of(4))];
+
         for step in 0..150 {
             let n = usize::try_from(roll(&mut dice, 3)).unwrap();
             let which = usize::try_from(roll(&mut dice, 1_000)).unwrap();
@@ -555,13 +596,16 @@ fn every_watcher_of_every_node_converges() {
                 23 => fleet.link(&keys[n], &keys[(n + 1) % 3]),
                 _ => {}
             }
+
             watchers.iter_mut().for_each(|watcher| drop(watcher.sync()));
         }
+
         (0..3).for_each(|n| fleet.link(&keys[n], &keys[(n + 1) % 3]));
         for _ in 0..3 {
             fleet.second();
             fleet.settle();
         }
+
         for watcher in &mut watchers {
             watcher.sync();
             let there = tracked

@@ -121,6 +121,7 @@ impl Fleet {
             wires: self.wires.clone(),
             members,
         });
+
         let entropy = u8::try_from(incarnation * 16).unwrap() + n;
         let environment = Environment::new(
             Arc::new(Hand::default()),
@@ -133,6 +134,7 @@ impl Fleet {
             end.clone(),
             &self.limits,
         );
+
         let online = Online::new(presence.clone(), environment, metrics);
         self.nodes.push(Node {
             me: me.clone(),
@@ -140,6 +142,7 @@ impl Fleet {
             presence,
             online,
         });
+
         let others: Vec<NodeKey> = self
             .nodes
             .iter()
@@ -170,6 +173,7 @@ impl Fleet {
                 node.presence.node_down(b.clone());
             }
         }
+
         self.wires
             .lock()
             .under_way
@@ -191,6 +195,7 @@ impl Fleet {
                 .iter()
                 .filter(|(me, _)| *me == node.me)
                 .map(|(_, other)| of(other));
+
             let nodes = ups.chain([of(&node.me)]).collect();
             node.end.members.send_replace(Arc::new(Members {
                 nodes,
@@ -229,6 +234,7 @@ impl Fleet {
                 node.presence.node_said(from, message);
             }
         }
+
         arrives
     }
 
@@ -252,6 +258,7 @@ impl Fleet {
             &muster_protocol::wire::phoenix::Ref::from_text("1"),
             &Json::empty_object(),
         );
+
         let watching =
             self.nodes[n]
                 .presence
@@ -322,8 +329,10 @@ impl Watched {
                 }
                 _ => {}
             }
+
             events.push(event);
         }
+
         events
     }
 

@@ -70,6 +70,7 @@ impl<R: Rules> Actor for SessionActor<R> {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -78,7 +79,9 @@ impl<R: Rules> State<R> {
     async fn decide(&mut self, command: &R::Command) -> Result<R::Answer, Refusal> {
         let registry = self.life.registry.clone();
         let rules = &registry.rules;
-        // The cache may be stale, so a decision that writes nothing is trusted only after a fresh read.
+
+        // The cache may be stale, so a decision that writes nothing is trusted only after a fresh
+        // read.
         let mut is_fresh = false;
         for _ in 0..ATTEMPTS_MAX {
             let record = match self.record.take() {
@@ -96,6 +99,7 @@ impl<R: Rules> State<R> {
                 }
                 continue;
             };
+
             match rules.save(&record, &change).await {
                 Ok(after) => {
                     rules.tell(&after, &change);
@@ -106,6 +110,7 @@ impl<R: Rules> State<R> {
                 Err(error) => return Err(error.into()),
             }
         }
+
         Err(ErrorCode::Overloaded.into())
     }
 }

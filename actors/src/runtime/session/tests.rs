@@ -64,11 +64,13 @@ impl Rules for Counting {
         if self.0.is_away.load(Ordering::Relaxed) {
             return Err(StoreError::Unavailable("away".into()));
         }
+
         let mut records = self.0.records.lock();
         let stored = records.get_mut(&before.0).ok_or(StoreError::NotFound)?;
         if stored.0 != before.1 {
             return Err(StoreError::Conflict);
         }
+
         *stored = (stored.0 + 1, *change);
         Ok((before.0, stored.0, stored.1))
     }
@@ -98,6 +100,7 @@ async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<Sessions<Counting>> 
         environment.clone(),
         metrics.clone(),
     );
+
     Actor::spawn(
         None,
         Supervisor {
@@ -135,10 +138,12 @@ async fn two_nodes_change_one_record_and_every_change_counts_once() {
             })
         })
         .collect();
+
     let mut answers = Vec::new();
     for asked in asking {
         answers.push(asked.await.unwrap());
     }
+
     answers.sort_unstable();
     assert_eq!(answers, (1..=200).collect::<Vec<u32>>());
     assert_eq!(shared.records.lock()[&1], (200, 200));
@@ -168,6 +173,7 @@ async fn refusals_crashes_and_a_store_that_is_away_reach_whoever_asked() {
     let code = |asked: Result<u32, Refusal>| asked.unwrap_err().code;
     assert_eq!(code(node.ask(9, Command::Read).await), ErrorCode::NotFound);
     assert_eq!(node.ask(1, Command::Add(5)).await, Ok(5));
+
     // A refusal can change something too.
     assert_eq!(
         code(node.ask(1, Command::Reset).await),
@@ -181,12 +187,14 @@ async fn refusals_crashes_and_a_store_that_is_away_reach_whoever_asked() {
         code(node.ask(1, Command::Add(5)).await),
         ErrorCode::StoreUnavailable
     );
+
     shared.is_away.store(false, Ordering::Relaxed);
     assert_eq!(
         node.ask(1, Command::Add(5)).await,
         Ok(10),
         "nothing was remembered that was not stored"
     );
+
     // Record 9 and record 1 are live.
     assert_eq!(
         code(node.ask(2, Command::Read).await),
@@ -206,6 +214,7 @@ async fn an_actor_that_has_nothing_to_do_ends_and_what_is_due_is_done() {
             .values()
             .all(|record| *record == (1, 100))
     );
+
     assert_eq!(node.0.live.lock().len(), 4);
     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
     assert_eq!(node.0.live.lock().len(), 0);

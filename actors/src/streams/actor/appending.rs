@@ -1,5 +1,5 @@
-//! On the owner: appends each new chunk to the log, which gives it its seq, and sends it to the store. A duplicate keeps
-//! its original seq.
+//! On the owner: appends each new chunk to the log, which gives it its seq, and sends it to the
+//! store. A duplicate keeps its original seq.
 
 use std::collections::HashMap;
 
@@ -27,6 +27,7 @@ impl State {
         if !self.log.has_chunks_only_in_store() {
             return HashMap::new();
         }
+
         let keys: Vec<SmolStr> = commands
             .iter()
             .filter_map(|command| match command {
@@ -38,6 +39,7 @@ impl State {
         if keys.is_empty() {
             return HashMap::new();
         }
+
         match self
             .registry
             .context
@@ -47,7 +49,8 @@ impl State {
         {
             Ok(found) => found.into_iter().collect(),
             Err(error) => {
-                // Accepting these chunks could duplicate them, so they are rejected and the producer retries.
+                // Accepting these chunks could duplicate them, so they are rejected and the
+                // producer retries.
                 tracing::error!(%error, "cannot look up idempotency keys");
                 keys.into_iter().map(|key| (key, UNKNOWABLE)).collect()
             }
@@ -64,6 +67,7 @@ impl State {
         if self.is_unprepared_for(&chunk) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
         }
+
         if let Some(claim) = &mut chunk.claim {
             if claim.is_last {
                 return self.flush(by, *claim, ack);
@@ -79,12 +83,14 @@ impl State {
                 self.task.status.as_str(),
             ));
         }
+
         let metrics = &self.registry.context.metrics;
         // Checked earlier, but the task may have been reassigned since.
         if by != self.task.provider {
             ack.refuse(&ErrorCode::Unauthorized.into());
             return;
         }
+
         let same = |key: &SmolStr| self.log.seq_of_key(key).or_else(|| known.get(key).copied());
         match chunk.idempotency_key.as_ref().and_then(same) {
             None => {}
@@ -98,11 +104,13 @@ impl State {
                 return;
             }
         }
+
         match self
             .check_turn_size(&chunk)
             .and_then(|()| self.task.status.after(TaskAction::Emit))
         {
-            // Models often begin and end a stream with empty content: acknowledge it without appending.
+            // Models often begin and end a stream with empty content: acknowledge it without
+            // appending.
             Ok(_) if chunk.is_empty() => {
                 self.acknowledge(ack, self.log.last_seq());
                 return;
@@ -120,6 +128,7 @@ impl State {
                 return;
             }
         }
+
         metrics.chunks.inc();
         self.take_saved(by, &mut chunk);
         let chunk = self
@@ -138,6 +147,7 @@ impl State {
         else {
             return;
         };
+
         let saved = self.saved.get_or_insert_default();
         // The earliest attempt, since all that is saved must be in time.
         saved.attempt = saved.attempt.or(chunk.claim.map(|claim| claim.attempt));
@@ -154,7 +164,8 @@ impl State {
             }));
     }
 
-    /// Acknowledges now if `seq` is durable or durability is not required; otherwise after the commit.
+    /// Acknowledges now if `seq` is durable or durability is not required; otherwise after the
+    /// commit.
     fn acknowledge(&mut self, ack: Ack, seq: u64) {
         if seq <= self.log.durable_seq()
             || self.registry.settings.acknowledge == Acknowledge::Memory
@@ -178,15 +189,18 @@ impl State {
         }
     }
 
-    /// Submits new chunks to the store. Readers get them first, unless they may only see committed chunks.
+    /// Submits new chunks to the store. Readers get them first, unless they may only see committed
+    /// chunks.
     pub(super) async fn send_out(&mut self) {
         if self.fresh.is_empty() {
             return;
         }
+
         let fresh = std::mem::take(&mut self.fresh);
         if !self.shows_what_is_stored() {
             self.show_chunks(&fresh);
         }
+
         self.registry
             .analytics
             .record(Event::Chunks(&self.task, fresh.len() as u64));
@@ -196,6 +210,7 @@ impl State {
                 .analytics
                 .record(Event::FirstChunk(&self.task, now));
         }
+
         let upto = fresh.last().map_or(0, |chunk| chunk.seq);
         let append = Append {
             task: self.task.id,
@@ -206,12 +221,14 @@ impl State {
             urgency: self.urgency(upto),
             now,
         };
+
         self.registry
             .context
             .quotas
             .add(self.task.client_owner, append.weight());
         self.appends_pending += 1;
         self.appended_at_ms = Some(self.active_at_ms);
+
         let first = append.chunks.first().map_or(0, |chunk| chunk.seq);
         // Peers get their acknowledgements later, after the chunks themselves.
         let of_this = self

@@ -1,8 +1,9 @@
 //! The stream of a queued task.
 //!
-//! Claims change and the task ends in the queue's batched transaction; going through the stream's actor would take two
-//! transactions per task. The stream is flushed before and notified afterwards. It therefore
-//! shows readers only committed chunks, and refuses chunks of earlier attempts.
+//! Claims change and the task ends in the queue's batched transaction; going through the stream's
+//! actor would take two transactions per task. The stream is flushed before and notified
+//! afterwards. It therefore shows readers only committed chunks, and refuses chunks of earlier
+//! attempts.
 
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ impl State {
         {
             return Ok(());
         }
+
         Err(if self.is_outdated {
             ErrorCode::StoreUnavailable.into()
         } else {
@@ -53,14 +55,15 @@ impl State {
         })
     }
 
-    /// Acknowledges once all earlier chunks are durable. Unless the claim resumes, first takes back what an earlier
-    /// attempt has left unfinished.
+    /// Acknowledges once all earlier chunks are durable. Unless the claim resumes, first takes back
+    /// what an earlier attempt has left unfinished.
     pub(super) fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: Ack) {
         if self.check_claim(by, claim).is_ok() {
             let now = self.registry.context.environment.now();
             let summary = self.log.summary();
-            // A worker that resumes with every chunk has none left to send if the answer was whole. Only the actor that
-            // took those chunks knows that.
+
+            // A worker that resumes with every chunk has none left to send if the answer was whole.
+            // Only the actor that took those chunks knows that.
             let may_resume = self.resuming >= self.log.attempt() || self.appended_at_ms.is_none();
             let is_silent = claim.attempt > self.log.attempt();
             if !claim.resume && !may_resume && is_silent && summary.keep_seq < summary.last_seq {
@@ -73,8 +76,10 @@ impl State {
                     now,
                 ));
             }
+
             self.fresh.extend(self.log.append_rest(now));
         }
+
         match self.log.last_seq() {
             seq if seq <= self.log.durable_seq() => ack.ok(seq),
             seq => self.acks.push((seq, ack)),
@@ -89,12 +94,14 @@ impl State {
             && self.acks.is_empty()
     }
 
-    /// Takes a record that this node has committed. An end is read from the store unless the log is known to match it.
+    /// Takes a record that this node has committed. An end is read from the store unless the log is
+    /// known to match it.
     pub(super) async fn updated(&mut self, task: Task, last_seq: Option<u64>) {
         let matches_store = self.is_flushed() && last_seq == Some(self.log.last_seq());
         if !matches!(self.role, Role::Owner(_)) || task.status.is_final() && !matches_store {
             return self.read_again().await;
         }
+
         let is_news = task.updated_at != self.task.updated_at;
         // The end must follow the last chunk.
         self.show();
@@ -157,6 +164,7 @@ impl State {
                 .store
                 .stream_head(task.id, chunks_max, bytes_max)
                 .await?;
+
             // In-flight appends are either in `head` or arrived after the task ended.
             self.log.truncate(self.log.durable_seq());
             let too_late = Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());
@@ -167,10 +175,12 @@ impl State {
                     ack.refuse(&too_late)
                 }
             }
+
             self.end_read(head);
         } else {
             self.task_read(Ok(task));
         }
+
         self.parties_changed();
         if is_news {
             self.tell_changed();

@@ -16,8 +16,8 @@ use crate::streams::command::Reading;
 use crate::streams::reader::{Joining, Mode};
 
 impl State {
-    /// Whether readers see only committed chunks. Otherwise a stale owner could deliver chunks under seqs that the new
-    /// owner reuses, and readers resume from the last seq they saw.
+    /// Whether readers see only committed chunks. Otherwise a stale owner could deliver chunks
+    /// under seqs that the new owner reuses, and readers resume from the last seq they saw.
     pub(super) fn shows_what_is_stored(&self) -> bool {
         // A queue may end its task before the chunks are committed.
         !self.registry.context.cluster.is_alone() || self.task.queue.is_some()
@@ -58,12 +58,15 @@ impl State {
         else {
             return;
         };
+
         let bytes: usize = fresh.iter().map(Chunk::weight).sum();
-        // A restart differs between readers of parts and others, and a lost chunk is sent to nobody.
+        // A restart differs between readers of parts and others, and a lost chunk is sent to
+        // nobody.
         let is_one_burst = bytes <= self.registry.context.limits.stream_read_bytes_max
             && fresh.iter().all(|chunk| {
                 Header::of(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body)
             });
+
         let events = events_of(fresh.iter().map(|chunk| (chunk.seq, &chunk.body)), false);
         let topic = task_stream_topic(self.task.id);
         let mut burst = Burst::new(&topic, events);
@@ -79,6 +82,7 @@ impl State {
                 slow.push(reader.outlet_id());
                 return true;
             }
+
             match reader
                 .outlet
                 .write(Class::Stream, &[burst.pushes(&reader.outlet)])
@@ -100,6 +104,7 @@ impl State {
                 }
             }
         });
+
         metrics.chunks_delivered.inc_by(delivered);
         for id in slow {
             self.advance(id);
@@ -117,6 +122,7 @@ impl State {
             status: &'static str,
             truncated: bool,
         }
+
         let response = Joined {
             seq: self.newest_readable(),
             first_seq: if cursor < self.shown_seq {
@@ -127,12 +133,15 @@ impl State {
             status: self.task.status.as_str(),
             truncated,
         };
+
         let mut reader = joining.answer(&Json::of(&response), cursor);
         reader.must_start_over = starts_over;
+
         // The task may have been reassigned since the reader was authorised.
         if !reader.who.may_read_stream(&self.task.parties()) {
             reader.outlet.close();
         }
+
         let id = reader.outlet_id();
         self.readers.insert(reader);
         self.advance(id);
@@ -154,8 +163,9 @@ impl State {
                     .min(self.shown_seq);
                 (cursor, cursor > 0)
             }
-            // On a single node, a reader ahead of the log saw unacknowledged chunks. They are retried under the same
-            // seqs, so it continues after them. In a cluster, this node is merely lagging.
+            // On a single node, a reader ahead of the log saw unacknowledged chunks. They are
+            // retried under the same seqs, so it continues after them. In a cluster, this node is
+            // merely lagging.
             Some(after) => (after.max(oldest), after < oldest),
         }
     }
@@ -191,6 +201,7 @@ impl State {
         if reader.mode == Mode::WaitsForStore {
             return;
         }
+
         loop {
             let bytes_max = self.registry.context.limits.stream_read_bytes_max;
             let keeps_text = |chunk: &&Chunk| Header::of(&chunk.body).keep_seq().is_some();
@@ -203,6 +214,7 @@ impl State {
                 }
                 read => read,
             };
+
             let outcome = match read {
                 _ if reader.must_start_over => reader.send_start_over(),
                 Read::Chunks(chunks) => {
@@ -245,6 +257,7 @@ impl State {
                     }
                 },
             };
+
             match outcome {
                 Outcome::Taken => {}
                 Outcome::Full => {
@@ -267,6 +280,7 @@ impl State {
         let Some(reader) = self.readers.get_mut(id) else {
             return;
         };
+
         let chunks = match fetched {
             Ok(chunks) => chunks,
             Err(error) => {
@@ -276,6 +290,7 @@ impl State {
                 return;
             }
         };
+
         reader.mode = Mode::Live;
         if chunks.is_empty() {
             // The chunks were purged meanwhile; only those in memory remain.
@@ -296,6 +311,7 @@ impl State {
                 Outcome::Gone => return self.detach(id),
             }
         }
+
         self.advance(id);
     }
 
@@ -317,6 +333,7 @@ impl State {
             status: self.task.status.as_str(),
             ending: None,
         };
+
         match self.log.read(cursor, last_seq, bytes_max) {
             Read::Chunks(chunks) => {
                 reading.chunks = chunks
@@ -344,6 +361,7 @@ impl State {
                 return;
             }
         }
+
         let _reader_gone = reply.send(Ok(reading));
     }
 }

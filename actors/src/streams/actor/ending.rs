@@ -1,6 +1,7 @@
 //! Ending or reassigning a task, ordered after its last chunk.
 //!
-//! Reassignment shuts out the former provider: its readers get `phx_close` and its chunks in flight are refused.
+//! Reassignment shuts out the former provider: its readers get `phx_close` and its chunks in flight
+//! are refused.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -35,6 +36,7 @@ impl State {
                 return;
             }
         }
+
         self.forward_finish(&ending, by, provider, reply);
     }
 
@@ -68,10 +70,12 @@ impl State {
         if again && self.ending.as_ref() == Some(&ending) {
             return Ok(self.registry.context.store.task(self.task.id).await?);
         }
+
         // Checked earlier, but the task may have been reassigned since.
         if provider.is_some_and(|provider| provider != self.task.provider) {
             return Err(ErrorCode::NotFound.into());
         }
+
         self.task.status.after(ending.action())?;
         if let Some(rest) = self
             .log
@@ -80,6 +84,7 @@ impl State {
             self.fresh.push(rest);
             self.send_out().await;
         }
+
         let finish = Finish {
             task: self.task.id,
             epoch: self.epoch,
@@ -90,6 +95,7 @@ impl State {
         };
         let finished = self.registry.context.store.finish_task(finish).await;
         self.task = finished.map_err(|error| self.refused_by_store(myself, error))?;
+
         // The store ends a task only once every chunk is committed.
         self.log.confirm(self.log.last_seq());
         self.show();
@@ -110,6 +116,7 @@ impl State {
         if again && self.task.provider == provider {
             return Ok(self.registry.context.store.task(self.task.id).await?);
         }
+
         self.task.status.after(TaskAction::Reassign)?;
         let now = self.registry.context.environment.now();
         let reassign = Reassign {
@@ -122,7 +129,9 @@ impl State {
         let reassigned = self.registry.context.store.reassign_task(reassign).await;
         let former = self.task.provider;
         self.task = reassigned.map_err(|error| self.refused_by_store(myself, error))?;
-        // Published here, where concurrent reassignments are serialised and the previous provider is known.
+
+        // Published here, where concurrent reassignments are serialised and the previous provider
+        // is known.
         if former != self.task.provider {
             let told = task_payload(&self.task, Side::Provider);
             self.registry
@@ -130,6 +139,7 @@ impl State {
                 .pubsub
                 .publish(&agent_topic(former), event::TASK_CANCELLED, told);
         }
+
         self.tell_changed();
         self.parties_changed();
         self.tell_tail();
@@ -150,8 +160,8 @@ impl State {
         });
     }
 
-    /// Converts a failed task update to a refusal. A stale epoch or status means that another node has claimed the
-    /// stream.
+    /// Converts a failed task update to a refusal. A stale epoch or status means that another node
+    /// has claimed the stream.
     fn refused_by_store(&mut self, myself: &ActorRef<Wake>, error: StoreError) -> Refusal {
         if matches!(error, StoreError::Fenced | StoreError::WrongStatus(_)) {
             self.fenced(myself, &error);

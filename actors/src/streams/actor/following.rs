@@ -1,9 +1,13 @@
-//! A stream that another node owns: follows the owner, serves local readers and forwards local requests in order.
-//! Unanswered requests go to the next owner. When the owner falls silent this node may claim the stream, except:
+//! A stream that another node owns: follows the owner, serves local readers and forwards local
+//! requests in order. Unanswered requests go to the next owner. When the owner falls silent this
+//! node may claim the stream, except:
 //!
-//! * While a claim of its own is in flight: if the earlier one committed last, the node would fence itself.
-//! * If nobody here uses the stream: the owner may only be partitioned, and still serving its clients.
-//! * If it reaches no other node (`Members::isolated`). It keeps the streams it owns until it is fenced.
+//! * While a claim of its own is in flight: if the earlier one committed last, the node would fence
+//!   itself.
+//! * If nobody here uses the stream: the owner may only be partitioned, and still serving its
+//!   clients.
+//! * If it reaches no other node (`Members::isolated`). It keeps the streams it owns until it is
+//!   fenced.
 //!
 //! Clients that wait `OWNER_WAIT_MS` for an owner get `owner_unreachable`.
 
@@ -46,7 +50,8 @@ pub(super) struct Following {
     /// When the stream last had a responding owner.
     unsettled_since_ms: u64,
     wants_chunks: bool,
-    /// The owner's last seq when it replied. Reads wait for it, so a stale log is not mistaken for the whole stream.
+    /// The owner's last seq when it replied. Reads wait for it, so a stale log is not mistaken for
+    /// the whole stream.
     caught_up_at: u64,
     /// Whether the task is being reloaded because the owner has a newer record.
     awaits_record: bool,
@@ -123,12 +128,15 @@ impl State {
             return;
         };
         if following.phase == Phase::Claiming {
-            // Wait for the pending claim: two claims could commit out of order and fence off this node.
+            // Wait for the pending claim: two claims could commit out of order and fence off this
+            // node.
             return;
         }
+
         if following.is_settled() {
             following.unsettled_since_ms = now_ms;
         }
+
         following.follow = self.registry.next_number();
         let follow = following.follow;
         let chunks = following.wants_chunks;
@@ -147,11 +155,13 @@ impl State {
             }
             None => following.enter(Phase::Looking, now_ms),
         }
+
         self.wake_in(myself, LOOK_AGAIN_MS);
     }
 
-    /// Like [`Self::settle`], but stops the actor if the stream is unused here: a claim would take it from an owner
-    /// that may be merely partitioned and still have clients. Returns whether the actor stopped.
+    /// Like [`Self::settle`], but stops the actor if the stream is unused here: a claim would take
+    /// it from an owner that may be merely partitioned and still have clients. Returns whether the
+    /// actor stopped.
     fn settle_if_used(&mut self, myself: &ActorRef<Wake>) -> bool {
         let idle_ms = self
             .registry
@@ -199,6 +209,7 @@ impl State {
         {
             return Some(favoured.clone());
         }
+
         if members.isolated {
             return None;
         }
@@ -211,6 +222,7 @@ impl State {
             // An ended stream is immutable, so any node can serve it.
             return;
         }
+
         let wanted = self.owner_wanted(self.registry.context.environment.monotonic_ms());
         match &self.role {
             Role::Owner(_) => {
@@ -239,6 +251,7 @@ impl State {
                 .clone()
                 .check_erasure(self.handle.clone(), has_conversation);
         }
+
         match &mut self.role {
             Role::Owner(owning) => {
                 owning.forget(node);
@@ -274,6 +287,7 @@ impl State {
         if following.is_settled() {
             return;
         }
+
         let waited_ms = now_ms.saturating_sub(following.unsettled_since_ms);
         let phase_ms = now_ms.saturating_sub(following.phase_since_ms);
         let is_due = match following.phase {
@@ -282,12 +296,14 @@ impl State {
             // The store answers, or fails, in bounded time.
             Phase::Claiming | Phase::Settled(_) => false,
         };
+
         if waited_ms >= OWNER_WAIT_MS {
             self.refuse_waiting(&ErrorCode::OwnerUnreachable.into());
         }
         if is_due {
             self.read_producer_node();
         }
+
         if is_due && self.settle_if_used(myself) {
             return;
         }
@@ -314,7 +330,8 @@ impl State {
         }
     }
 
-    /// Defers a command that must wait for a settled owner or for catch-up. Returns it if it can run now.
+    /// Defers a command that must wait for a settled owner or for catch-up. Returns it if it can
+    /// run now.
     pub(super) fn hold(&mut self, myself: &ActorRef<Wake>, command: Command) -> Option<Command> {
         match &mut self.role {
             Role::Owner(owning) if !owning.leaving => Some(command),
@@ -371,6 +388,7 @@ impl State {
         let Role::Follower(following) = &mut self.role else {
             return;
         };
+
         match what {
             StreamPeerMessage::Release => {
                 let _gone = self.tell(node, follow, StreamPeerMessage::Released);
@@ -397,6 +415,7 @@ impl State {
                 }
             }
         }
+
         match what {
             StreamPeerMessage::Following {
                 epoch,
@@ -410,6 +429,7 @@ impl State {
                     self.look_again(myself, now_ms);
                     return;
                 }
+
                 following.enter(Phase::Settled(node), now_ms);
                 let wants_chunks = following.wants_chunks;
                 following.caught_up_at = if wants_chunks { last_seq } else { 0 };
@@ -422,9 +442,11 @@ impl State {
                     self.shown_seq = self.log.last_seq();
                     self.advance_all();
                 }
+
                 if updated_at != self.task.updated_at {
                     self.registry.clone().read_task(self.handle.clone());
                 }
+
                 self.run_held_again = true;
                 self.send_requests(true);
             }
@@ -450,10 +472,12 @@ impl State {
             }
             fresh.push(chunk);
         }
+
         if let Role::Follower(following) = &self.role {
             self.run_held_again |=
                 !self.held.is_empty() && self.log.last_seq() >= following.caught_up_at;
         }
+
         if !fresh.is_empty() {
             if let (Ok(status), None) = (self.task.status.after(TaskAction::Emit), &self.task.queue)
             {
@@ -461,10 +485,12 @@ impl State {
             }
             self.show_chunks(&fresh);
         }
+
         self.count_bytes();
     }
 
-    /// Applies an ended task's final record and last chunks from the store. The owner has nothing more to add.
+    /// Applies an ended task's final record and last chunks from the store. The owner has nothing
+    /// more to add.
     pub(super) fn end_read(&mut self, head: StreamHead) {
         self.stored_from = head.first_seq;
         self.go_on_from_store(head.last_seq, head.newest);
@@ -478,6 +504,7 @@ impl State {
         if let Role::Follower(following) = &mut self.role {
             self.run_held_again |= std::mem::take(&mut following.awaits_record);
         }
+
         match read {
             Ok(task) if task.supersedes(&self.task) => {
                 let changed = task.parties() != self.task.parties();

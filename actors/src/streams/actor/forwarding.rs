@@ -1,7 +1,8 @@
-//! Forwards local requests to a stream's owner in order, and resends them to the next owner until they are answered.
+//! Forwards local requests to a stream's owner in order, and resends them to the next owner until
+//! they are answered.
 //!
-//! Resending is safe: chunks carry an idempotency key (the follower adds one if the client gave none), and ends and
-//! reassignments are marked as possibly done already.
+//! Resending is safe: chunks carry an idempotency key (the follower adds one if the client gave
+//! none), and ends and reassignments are marked as possibly done already.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -32,8 +33,8 @@ pub(super) enum To {
 impl State {
     pub(super) fn forward_chunk(&mut self, by: AgentId, chunk: NewChunk, ack: Ack) {
         let registry = self.registry.clone();
-        // Generate an idempotency key if there is none, so a resend is not duplicated. It cannot collide with a
-        // client's key, which never contains a control character.
+        // Generate an idempotency key if there is none, so a resend is not duplicated. It cannot
+        // collide with a client's key, which never contains a control character.
         let key = || {
             let me = registry.context.cluster.me();
             format!(
@@ -44,6 +45,7 @@ impl State {
             )
             .into()
         };
+
         let request = Request::Emit {
             by,
             chunk: WireNewChunk::new(chunk, key),
@@ -78,6 +80,7 @@ impl State {
             to.refuse(&ErrorCode::Overloaded.into());
             return;
         }
+
         let number = following.next_number;
         following.next_number += 1;
         following.requests.push_back(Waiting {
@@ -99,12 +102,14 @@ impl State {
         let Phase::Settled(owner) = &following.phase else {
             return;
         };
+
         let peer = Peer {
             cluster,
             node: owner.clone(),
             task,
             follow: following.follow,
         };
+
         let first = if all {
             0
         } else {
@@ -114,6 +119,7 @@ impl State {
                 .rposition(|waiting| waiting.sent)
                 .map_or(0, |last| last + 1)
         };
+
         for waiting in following.requests.range_mut(first..) {
             let again = std::mem::replace(&mut waiting.sent, true);
             let number = waiting.number;
@@ -133,6 +139,7 @@ impl State {
         let Role::Follower(following) = &mut self.role else {
             return;
         };
+
         let mut batch = AckBatch::default();
         for (number, answer) in answers {
             let Ok(place) = following
@@ -141,9 +148,11 @@ impl State {
             else {
                 continue;
             };
+
             let Some(waiting) = following.requests.remove(place) else {
                 continue;
             };
+
             match (answer, waiting.to) {
                 (Answer::Seq(seq), To::Ack(ack)) => batch.ok(ack, seq),
                 (Answer::Done, To::Caller(reply)) => {

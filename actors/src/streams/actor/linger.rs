@@ -1,8 +1,8 @@
-//! Lingers before a large fan-out when the producer pipelines chunks, so that those in flight join the batch.
-//! Consecutive bursts would otherwise never merge, doubling the writes to each reader.
+//! Lingers before a large fan-out when the producer pipelines chunks, so that those in flight join
+//! the batch. Consecutive bursts would otherwise never merge, doubling the writes to each reader.
 //!
-//! The largest recent batch stands for the producer's window. Once that many chunks wait, no more are expected; a linger
-//! that went on would leave the readers idle.
+//! The largest recent batch stands for the producer's window. Once that many chunks wait, no more
+//! are expected; a linger that went on would leave the readers idle.
 
 use super::State;
 use crate::streams::command::Command;
@@ -77,6 +77,7 @@ impl State {
         if !self.gathering.applies(self.readers.len()) {
             return;
         }
+
         let chunks = || self.handle.inbox.count(Command::is_emit);
         let environment = &self.registry.context.environment;
         let begun_us = environment.monotonic_us();

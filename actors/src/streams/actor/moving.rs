@@ -1,7 +1,8 @@
 //! Moves a stream to the node that its chunks come from, so that a token crosses one link at most.
 //!
-//! A stream begins at the node that has stored its task, or else at the node that its id hashes to. Only the
-//! owner decides on a move, and stores it before it lets go. A node that missed the news reads it from the store.
+//! A stream begins at the node that has stored its task, or else at the node that its id hashes to.
+//! Only the owner decides on a move, and stores it before it lets go. A node that missed the news
+//! reads it from the store.
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_with_producer;
@@ -17,8 +18,8 @@ use crate::runtime::span;
 use crate::settings::StreamOwner;
 use crate::streams::command::Command;
 
-/// Chunks in a row from one other node after which a stream moves there. A move takes several commits, which an answer of
-/// one chunk is not worth, nor one whose requests a balancer spreads.
+/// Chunks in a row from one other node after which a stream moves there. A move takes several
+/// commits, which an answer of one chunk is not worth, nor one whose requests a balancer spreads.
 const FIRST_MOVE_AFTER: u64 = 3;
 const MOVE_AGAIN_AFTER: u64 = 64;
 const READ_EVERY_MS: u64 = 500;
@@ -76,8 +77,8 @@ impl Producer {
 }
 
 impl State {
-    /// Hands the stream to `node`. The stream takes no chunk while this waits for the store, so the next owner finds no
-    /// tail in this node's journal.
+    /// Hands the stream to `node`. The stream takes no chunk while this waits for the store, so the
+    /// next owner finds no tail in this node's journal.
     pub(super) async fn move_to(&mut self, node: NodeKey) {
         let name = node.to_smolstr();
         let may_move = self.registry.settings.owner == StreamOwner::Producer
@@ -85,12 +86,14 @@ impl State {
             // An attempt's wish to resume is only in memory until it has written a chunk.
             && self.resuming <= self.log.attempt()
             && owner_with_producer(self.task.id, Some(&name), &self.registry.members.borrow().nodes) == Some(&node);
+
         let Role::Owner(owning) = &mut self.role else {
             return;
         };
         if !may_move || owning.leaving {
             return;
         }
+
         match self
             .registry
             .context
@@ -118,12 +121,13 @@ impl State {
         }
     }
 
-    /// Reads the producer's node from the store. Needed when nodes disagree on the owner, perhaps because this node has
-    /// missed a move.
+    /// Reads the producer's node from the store. Needed when nodes disagree on the owner, perhaps
+    /// because this node has missed a move.
     pub(super) fn read_producer_node(&mut self) {
         if self.registry.context.environment.monotonic_ms() < self.producer.next_read_ms {
             return;
         }
+
         self.producer.next_read_ms = u64::MAX;
         let registry = self.registry.clone();
         let handle = self.handle.clone();
@@ -137,14 +141,15 @@ impl State {
                 .await
                 .ok()
                 .flatten();
+
             let _stream_gone = handle
                 .inbox
                 .push_always(Command::ProducerRead { known, stored });
         });
     }
 
-    /// Takes the store's answer. `known` is what this node believed when it asked; what it has learnt since may be
-    /// newer than `stored`.
+    /// Takes the store's answer. `known` is what this node believed when it asked; what it has
+    /// learnt since may be newer than `stored`.
     pub(super) fn producer_read(
         &mut self,
         myself: &ActorRef<Wake>,

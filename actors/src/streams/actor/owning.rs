@@ -1,12 +1,13 @@
 //! The owner's side of a stream in a cluster: serving followers and handing over.
 //!
-//! Safety comes from the store, which refuses writes under an old epoch; the handover only makes a move smooth. A node
-//! about to claim asks the others to release the stream and waits at most a second. The owner stops appending, waits
-//! for its pending commits, notifies its followers and becomes one. It does not wait for clients: new requests are held
-//! and forwarded.
+//! Safety comes from the store, which refuses writes under an old epoch; the handover only makes a
+//! move smooth. A node about to claim asks the others to release the stream and waits at most a
+//! second. The owner stops appending, waits for its pending commits, notifies its followers and
+//! becomes one. It does not wait for clients: new requests are held and forwarded.
 //!
-//! Followers report the newest epoch they know, and the owner rereads the stored epoch when membership changes or a
-//! session is reset. A replaced owner thus finds out even if it never writes.
+//! Followers report the newest epoch they know, and the owner rereads the stored epoch when
+//! membership changes or a session is reset. A replaced owner thus finds out even if it never
+//! writes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -81,6 +82,7 @@ impl State {
             self.hear_owner(myself, node, follow, what);
             return;
         };
+
         match what {
             StreamPeerMessage::Release => {
                 owning.awaiting_release.push((node.clone(), follow));
@@ -169,9 +171,11 @@ impl State {
             last_seq,
             updated_at,
         });
+
         if !chunks {
             return;
         }
+
         while let Read::Chunks(part) = self.log.read(from, last_seq, CATCH_UP_BYTES) {
             let chunks: Vec<WireChunk> = part.into_iter().cloned().map(WireChunk::from).collect();
             from = chunks.last().map_or(last_seq, |chunk| chunk.seq);
@@ -186,12 +190,14 @@ impl State {
         let Role::Owner(owning) = &self.role else {
             return;
         };
+
         for (node, follower) in owning
             .followers
             .iter()
             .filter(|(_, follower)| follower.chunks)
         {
-            // Large parts travel alone, since a message between nodes holds only one of the largest.
+            // Large parts travel alone, since a message between nodes holds only one of the
+            // largest.
             for some in fresh.chunk_by(|one, next| one.weight() + next.weight() <= CATCH_UP_BYTES) {
                 let chunks = some.iter().cloned().map(WireChunk::from).collect();
                 // An unreachable node follows again when it returns.
@@ -214,7 +220,8 @@ impl State {
         }
     }
 
-    /// Runs a forwarded finish or reassignment. Forwarded chunks go through [`State::as_chunk`] instead.
+    /// Runs a forwarded finish or reassignment. Forwarded chunks go through [`State::as_chunk`]
+    /// instead.
     async fn do_request(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -236,10 +243,12 @@ impl State {
             }
             Request::Reassign { provider, by } => self.reassign(myself, provider, by, again).await,
         };
+
         if matches!(self.role, Role::Follower(_)) {
             // Fenced off meanwhile: the peer retries with the new owner.
             return;
         }
+
         let answer = match done {
             Ok(_) => Answer::Done,
             Err(refusal) => Answer::Refused(WireRefusal::from(&refusal)),
@@ -314,6 +323,7 @@ impl State {
         else {
             return;
         };
+
         self.handle.is_held.store(false, Ordering::Relaxed);
         self.registry.context.metrics.streams_moved.inc();
         let news = match &owning.successor {
@@ -326,15 +336,18 @@ impl State {
                 StreamPeerMessage::NotOwner
             }
         };
+
         let mut followers = Vec::from_iter(owning.followers);
         // Tell the successor first, because the other nodes will send it their requests.
         followers.sort_by_key(|(node, _)| Some(node) != owning.successor.as_ref());
         for (node, follower) in followers {
             let _gone = self.tell(node, follower.follow, news.clone());
         }
+
         for (node, number) in owning.awaiting_release {
             let _gone = self.tell(node, number, StreamPeerMessage::Released);
         }
+
         self.run_held_again = true;
         self.settle(myself);
     }

@@ -1,8 +1,8 @@
 //! On the owner: appends the parts that the server has written, such as questions and answers.
 //!
-//! A batch stores these parts with the task's change, and counts them in the task's record. The owner appends them as
-//! soon as it has that record, so they precede the chunks of every later claim, and no reader finds a record without
-//! its parts.
+//! A batch stores these parts with the task's change, and counts them in the task's record. The
+//! owner appends them as soon as it has that record, so they precede the chunks of every later
+//! claim, and no reader finds a record without its parts.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -21,8 +21,8 @@ impl State {
             && !self.is_leaving()
     }
 
-    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know which text it keeps, and a turn
-    /// must know its size.
+    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know which text
+    /// it keeps, and a turn must know its size.
     pub(super) fn is_unprepared_for(&self, chunk: &NewChunk) -> bool {
         let needs_summary = || {
             self.task.turn_of().is_some()
@@ -67,9 +67,11 @@ impl State {
                 .await?;
             self.log.summarise(summary);
         }
+
         if !self.lacks_server_parts() {
             return Ok(());
         }
+
         let parts = registry
             .context
             .store
@@ -81,15 +83,18 @@ impl State {
             self.read_again().await;
             return Ok(());
         }
+
         for part in parts {
             self.fresh.push(self.log.append(
                 part.into_chunk(self.resuming),
                 registry.context.environment.now(),
             ));
         }
+
         let (ack, stored) = Ack::request(registry.context.environment.monotonic_ms());
         self.acks.push((self.log.last_seq(), ack));
         self.send_out().await;
+
         // A failure arrives as `Command::Stored`, like that of any append.
         if let Ok(Ok(seq)) = stored.await {
             self.log.confirm(seq);

@@ -1,8 +1,10 @@
-//! Runs each *pass* over a stream's inbox: in the stream's actor, or in the *feeder* that has just queued a command.
+//! Runs each *pass* over a stream's inbox: in the stream's actor, or in the *feeder* that has just
+//! queued a command.
 //!
-//! Between passes the state is parked in the stream's handle. Within an [`inline`] scope the feeder takes the state and
-//! polls the pass once, which is enough for nearly every chunk. The actor keeps the timers, finishes a pass that has to
-//! wait and takes the large fan-outs. A panic in a feeder's pass is raised again in the actor, so that only it crashes.
+//! Between passes the state is parked in the stream's handle. Within an [`inline`] scope the feeder
+//! takes the state and polls the pass once, which is enough for nearly every chunk. The actor keeps
+//! the timers, finishes a pass that has to wait and takes the large fan-outs. A panic in a feeder's
+//! pass is raised again in the actor, so that only it crashes.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -61,8 +63,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Queues a command whatever the inbox holds. A read or a new record seldom has to wait, so the caller runs
-    /// that pass, and must hold no lock.
+    /// Queues a command whatever the inbox holds. A read or a new record seldom has to wait, so the
+    /// caller runs that pass, and must hold no lock.
     #[allow(clippy::result_large_err, reason = "as for `feed`")]
     pub(in crate::streams) fn send(
         self: &Arc<Self>,
@@ -100,6 +102,7 @@ impl Deferred for Handle {
         let Some(mut parked) = self.parked.try_lock() else {
             return self.inbox.hand_over();
         };
+
         let mut stream = match std::mem::take(&mut *parked) {
             Parked::Idle(stream) if stream.state.readers.len() <= INLINE_READERS_MAX => stream,
             other => {
@@ -107,6 +110,7 @@ impl Deferred for Handle {
                 return self.inbox.hand_over();
             }
         };
+
         let span = Span::Task(self.task);
         let mut pass = Box::pin(async move {
             span.instrument(stream.state.work(&stream.actor)).await;
@@ -119,6 +123,7 @@ impl Deferred for Handle {
             Ok(Poll::Pending) => Parked::Waiting(pass),
             Err(panic) => Parked::Crashed(panic),
         };
+
         if !matches!(*parked, Parked::Idle(_)) {
             drop(parked);
             self.inbox.wake_anyway();
@@ -128,8 +133,8 @@ impl Deferred for Handle {
 
 pub(in crate::streams) struct StreamActor;
 
-/// The actor's hold on its stream. The state ends with the actor, however that ends: readers and producers get
-/// errors, and the next use reopens the stream from the store.
+/// The actor's hold on its stream. The state ends with the actor, however that ends: readers and
+/// producers get errors, and the next use reopens the stream from the store.
 pub(in crate::streams) struct StreamGuard {
     handle: Arc<Handle>,
     registry: Arc<Registry>,
@@ -179,6 +184,7 @@ impl Actor for StreamActor {
             state: State::new(arguments),
             actor,
         }));
+
         Ok(StreamGuard {
             handle,
             registry,
@@ -207,6 +213,7 @@ impl Actor for StreamActor {
         let Some(mut stream) = guard.take().await else {
             return Ok(());
         };
+
         // A tick empties the inbox too, because commands that were queued quietly send no wake-up.
         Span::Task(guard.handle.task)
             .instrument(stream.state.work(&myself))
@@ -224,6 +231,7 @@ impl Actor for StreamActor {
             ),
             Wake::Tick => Span::Task(guard.handle.task).in_scope(|| stream.state.tick(&myself)),
         }
+
         guard.park(stream);
         Ok(())
     }

@@ -29,6 +29,7 @@ impl State {
         else {
             return;
         };
+
         let (event, payload) = stall_event(known, since.is_none());
         self.readers.retain_mut(|reader| {
             // A lagging reader misses the event, and has to go by the chunks that follow.

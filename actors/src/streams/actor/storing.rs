@@ -1,5 +1,5 @@
-//! Acknowledges chunks directly from the store's commit, without waking the stream's actor. The actor learns of the
-//! commit when it next wakes.
+//! Acknowledges chunks directly from the store's commit, without waking the stream's actor. The
+//! actor learns of the commit when it next wakes.
 
 use std::sync::atomic::Ordering;
 
@@ -24,12 +24,15 @@ impl State {
                 epoch,
                 result: result.clone(),
             };
-            // Push before reading `awaits_store`, so an actor that starts waiting in between finds the result.
+
+            // Push before reading `awaits_store`, so an actor that starts waiting in between finds
+            // the result.
             let told = if is_news {
                 handle.inbox.push_always(stored)
             } else {
                 handle.inbox.push_quietly(stored)
             };
+
             // Acknowledge after the push, so an acknowledged chunk is always readable.
             let now_ms = registry.context.environment.monotonic_ms();
             let mut batch = AckBatch::default();
@@ -45,6 +48,7 @@ impl State {
                         continue;
                     }
                 }
+
                 #[allow(
                     clippy::cast_precision_loss,
                     reason = "milliseconds of one acknowledgement"
@@ -53,6 +57,7 @@ impl State {
                 registry.context.metrics.chunk_ack_seconds.observe(seconds);
                 batch.ok(ack, seq);
             }
+
             drop(batch);
             if told.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
                 handle.prompt();
@@ -60,8 +65,8 @@ impl State {
         })
     }
 
-    /// Decides after each batch whether commits wake the actor: only if readers, acknowledgements or a handover wait
-    /// for them, or the buffer is over its limit.
+    /// Decides after each batch whether commits wake the actor: only if readers, acknowledgements
+    /// or a handover wait for them, or the buffer is over its limit.
     pub(super) fn note_waiting(&self, myself: &ActorRef<Wake>) {
         let waits = !self.acks.is_empty()
             || self.appends_pending > 0
@@ -70,7 +75,8 @@ impl State {
                     || self.log.is_over(self.retain()));
         self.handle.awaits_store.store(waits, Ordering::Release);
         if waits && !self.handle.inbox.is_empty() {
-            // A result may have arrived before the flag was set. Sending fails only if the actor is stopping.
+            // A result may have arrived before the flag was set. Sending fails only if the actor is
+            // stopping.
             let _ending = myself.send_message(Wake::Work);
         }
     }
@@ -90,10 +96,12 @@ impl State {
             }
             return;
         }
+
         self.log.confirm(upto);
         if self.acks.iter().any(|(seq, _)| *seq <= upto) {
             self.show();
         }
+
         let mut batch = AckBatch::default();
         for (seq, ack) in self.acks.extract_if(.., |(seq, _)| *seq <= upto) {
             batch.ok(ack, seq);

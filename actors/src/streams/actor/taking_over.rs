@@ -27,6 +27,7 @@ impl State {
         if following.follow != follow {
             return;
         }
+
         let head = match result {
             Ok(head) => head,
             Err(error) => {
@@ -35,16 +36,19 @@ impl State {
                 return;
             }
         };
+
         let requests = std::mem::take(&mut following.requests);
         self.role = Role::Owner(Owning::default());
         self.epoch = head.epoch;
         self.handle
             .is_held
             .store(head.epoch != 0, Ordering::Relaxed);
+
         // The task may have changed or ended since the claim was committed.
         if head.task.updated_at >= self.task.updated_at {
             self.task = head.task;
         }
+
         self.producer.node = head.producer_node;
         self.ending = Ending::of(&self.task);
         self.stored_from = head.first_seq;
@@ -52,14 +56,17 @@ impl State {
         self.parties_changed();
         self.advance_all();
         self.count_bytes();
+
         let waiting = requests.into_iter().filter_map(Waiting::into_command);
         self.held.splice(0..0, waiting);
         self.run_held_again = true;
+
         // Membership may have changed during the claim.
         self.examine(myself);
     }
 
-    /// Advances the log to the store's `last_seq`. Chunks of `newest` that are already in memory are identical.
+    /// Advances the log to the store's `last_seq`. Chunks of `newest` that are already in memory
+    /// are identical.
     pub(super) fn go_on_from_store(&mut self, last_seq: u64, newest: Vec<Chunk>) {
         let first = newest.first().map_or(last_seq + 1, |chunk| chunk.seq);
         self.log.skip_to(first - 1);

@@ -1,11 +1,12 @@
 //! Delivers a task channel to one join: live while it keeps up, otherwise from the store.
 //!
-//! Chunks are numbered in order of arrival. After number n a feed takes n + 1 as it is published. On a gap (a replay, a
-//! lost publication, a full connection) a separate task reads the store until it has caught up, and events about the
-//! whole task wait for that.
+//! Chunks are numbered in order of arrival. After number n a feed takes n + 1 as it is published.
+//! On a gap (a replay, a lost publication, a full connection) a separate task reads the store until
+//! it has caught up, and events about the whole task wait for that.
 //!
-//! A replay sends the other side's chunks by seq; chunks stored meanwhile follow in order of arrival. A sender knows
-//! what it sent, so its own chunks are replayed only if it names a seq to start after.
+//! A replay sends the other side's chunks by seq; chunks stored meanwhile follow in order of
+//! arrival. A sender knows what it sent, so its own chunks are replayed only if it names a seq to
+//! start after.
 
 mod live;
 
@@ -56,7 +57,8 @@ struct Cursor {
     newest: u64,
     /// Whether the stream's completion was sent.
     is_complete: bool,
-    /// Whether the agent has no recorded delivery of this stream, and this join has sent none of it.
+    /// Whether the agent has no recorded delivery of this stream, and this join has sent none of
+    /// it.
     is_new: bool,
 }
 
@@ -89,8 +91,8 @@ struct Replay {
 }
 
 impl Replay {
-    /// Chunks after a seq, plus lower seqs that arrived later than it. The client may already have those, but it can
-    /// detect a duplicate by its seq and cannot detect an omission.
+    /// Chunks after a seq, plus lower seqs that arrived later than it. The client may already have
+    /// those, but it can detect a duplicate by its seq and cannot detect an omission.
     fn after(direction: Direction, after: Option<u64>, nth_max: u64) -> impl Iterator<Item = Self> {
         let late = after.map(|than| ChunkRange::Late {
             than,
@@ -123,6 +125,7 @@ impl Feed {
             is_ended: false,
             restart: None,
         };
+
         Arc::new_cyclic(|myself| Self {
             task,
             agent,
@@ -159,6 +162,7 @@ impl Feed {
                     &super::restart(attempt),
                 );
             }
+
             for direction in Direction::ALL {
                 let stream = state.stream(direction);
                 let cursor = &mut inner.streams[place(direction)];
@@ -166,6 +170,7 @@ impl Feed {
                 cursor.told = stream.chunks;
                 cursor.newest = cursor.newest.max(stream.chunks);
                 cursor.is_new = cursor.is_heard && state.is_new_to(self.agent, direction);
+
                 // A side's own chunks are replayed only if it names a starting seq.
                 let is_wanted = cursor.is_heard || request.after_seq(direction).is_some();
                 let is_sent_again = request.replay.unwrap_or(cursor.is_new) && is_wanted;
@@ -173,9 +178,11 @@ impl Feed {
                     let after = request.after_seq(direction);
                     replays.extend(Replay::after(direction, after, stream.chunks));
                 }
+
                 let Some(closing) = &stream.closing else {
                     continue;
                 };
+
                 if !(is_sent_again && cursor.is_heard) {
                     // Completed before this join; only a replay repeats the completion event.
                     cursor.is_complete = true;
@@ -186,6 +193,7 @@ impl Feed {
                         .insert(0, (event, Json::of(closing), Some(direction)));
                 }
             }
+
             if let Some(event) = end_event(state.task.status) {
                 let was_told = std::mem::replace(&mut inner.is_ended, true);
                 // A client that asks for a replay also missed the task's end.
@@ -216,6 +224,7 @@ impl Feed {
         let Some(feed) = self.myself.upgrade() else {
             return;
         };
+
         span::spawn(async move {
             let mut watched = CatchUpGuard {
                 feed: &feed,
@@ -248,9 +257,11 @@ impl Feed {
                         return Ok(());
                     }
                 }
+
                 self.sent(&mut self.inner.lock(), direction);
             }
         }
+
         loop {
             self.make_sure().await?;
             if let Some((direction, after)) = self.next_missing() {
@@ -263,6 +274,7 @@ impl Feed {
                     let cursor = &mut inner.streams[place(direction)];
                     cursor.told = cursor.newest;
                 }
+
                 for stored in &chunks {
                     if !self
                         .push(direction.chunk_event(), &stored.chunk.payload())
@@ -270,14 +282,17 @@ impl Feed {
                     {
                         return Ok(());
                     }
+
                     let mut inner = self.inner.lock();
                     let cursor = &mut inner.streams[place(direction)];
                     cursor.told = stored.nth;
                     cursor.newest = cursor.newest.max(stored.nth);
                     self.sent(&mut inner, direction);
                 }
+
                 continue;
             }
+
             match self.next_held() {
                 NextItem::Event(event, payload) => {
                     if !self.push(&event, &payload).await? {
@@ -310,11 +325,13 @@ impl Feed {
         {
             return NextItem::More;
         }
+
         if inner.held.is_empty() {
             inner.is_behind = false;
             self.note_if_over(&inner);
             return NextItem::None;
         }
+
         let (event, payload, of) = inner.held.remove(0);
         if let Some(direction) = of {
             inner.streams[place(direction)].is_complete = true;
@@ -328,6 +345,7 @@ impl Feed {
         if !std::mem::take(&mut self.inner.lock().is_unsure) {
             return Ok(());
         }
+
         let shared = self.shared.upgrade().ok_or(ErrorCode::Draining)?;
         let state = shared
             .context
@@ -340,10 +358,12 @@ impl Feed {
             self.outlet.close();
             return Ok(());
         }
+
         let mut inner = self.inner.lock();
         if facts.is(self.agent, Side::Client) && inner.restart != restart_of(&state.task) {
             return Err(ErrorCode::ChannelCrash);
         }
+
         for direction in Direction::ALL {
             let stream = state.stream(direction);
             let cursor = &mut inner.streams[place(direction)];
@@ -352,6 +372,7 @@ impl Feed {
             let Some(closing) = stream.closing.as_ref().filter(|_| !is_told) else {
                 continue;
             };
+
             if !inner.held.iter().any(|(_, _, of)| *of == Some(direction)) {
                 inner.held.push((
                     direction.complete_event().into(),
@@ -360,12 +381,14 @@ impl Feed {
                 ));
             }
         }
+
         if let Some(event) = end_event(state.task.status).filter(|_| !inner.is_ended) {
             inner.is_ended = true;
             inner
                 .held
                 .push((event.into(), self.end_payload(&state.task), None));
         }
+
         Ok(())
     }
 

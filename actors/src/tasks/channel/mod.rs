@@ -1,10 +1,10 @@
-//! Task channels (`task:<id>`): data between two agents, stored before it is acknowledged and delivered to the other
-//! side on any node.
+//! Task channels (`task:<id>`): data between two agents, stored before it is acknowledged and
+//! delivered to the other side on any node.
 //!
-//! The transaction that adds a chunk validates it ([`muster_protocol::tasks::channel`]) and numbers it in order of
-//! arrival. Nodes publish changes on an internal topic. Each join follows the numbers, and reads the store for chunks
-//! that it missed, that predate it, or that did not fit its connection. So a channel needs no owner, and a lost
-//! publication only causes a delay.
+//! The transaction that adds a chunk validates it ([`muster_protocol::tasks::channel`]) and numbers
+//! it in order of arrival. Nodes publish changes on an internal topic. Each join follows the
+//! numbers, and reads the store for chunks that it missed, that predate it, or that did not fit its
+//! connection. So a channel needs no owner, and a lost publication only causes a delay.
 
 mod feed;
 mod writer;
@@ -72,6 +72,7 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
     let Some(event) = end_event(task.status) else {
         return;
     };
+
     let publish = |to, side| {
         let told = || {
             Json::of(&ChannelEvent {
@@ -82,9 +83,11 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
         };
         pubsub.publish_with(&task_channel_topic(task.id), event, told);
     };
+
     if task.max_price.is_none() {
         return publish(Audience::Both, Side::Provider);
     }
+
     for side in [Side::Client, Side::Provider] {
         publish(Audience::Only(side), side);
     }
@@ -224,7 +227,8 @@ impl TaskChannels {
         }))
     }
 
-    /// Called when publications from other nodes may have been lost: all joins resync from the store.
+    /// Called when publications from other nodes may have been lost: all joins resync from the
+    /// store.
     pub fn missed(&self) {
         let feeds: Vec<_> = self
             .0
@@ -241,8 +245,8 @@ impl TaskChannels {
     /// Replies to the join, replays what was requested, then delivers live.
     ///
     /// # Errors
-    /// The agent is no longer a party, or the store cannot be read; no reply was sent. `task_not_active`: damage stops
-    /// the task, which the caller must end.
+    /// The agent is no longer a party, or the store cannot be read; no reply was sent.
+    /// `task_not_active`: damage stops the task, which the caller must end.
     pub async fn join(
         &self,
         agent: AgentId,
@@ -254,6 +258,7 @@ impl TaskChannels {
     ) -> Result<Joined, Refusal> {
         let shared = &self.0;
         let feed = Feed::new(shared, task, agent, outlet.clone(), life.clone());
+
         // Subscribe before reading, so nothing is missed. Duplicates are dropped by chunk number.
         let topic = task_channel_topic(task);
         let subscription = shared
@@ -261,6 +266,7 @@ impl TaskChannels {
             .pubsub
             .listen(&topic, outlet.id(), feed.clone())
             .await;
+
         shared
             .feeds
             .lock()
@@ -270,6 +276,7 @@ impl TaskChannels {
             outlet: outlet.id(),
             _subscription: subscription,
         };
+
         // Checked before reading the store: a delivery that is no longer pending is already stored.
         let being_noted = Direction::ALL.map(|of| shared.heard.lock().contains(&(task, agent, of)));
         let mut state = shared.context.store.task_channel(task).await?;
@@ -281,6 +288,7 @@ impl TaskChannels {
         {
             *heard_by = Some(agent);
         }
+
         let facts = facts_of(&state.task);
         let is_begun = facts.status != TaskStatus::Pending;
         let claim = state
@@ -288,6 +296,7 @@ impl TaskChannels {
             .queue
             .as_ref()
             .map(|record| is_begun.then_some(record.attempt));
+
         let mut joined = Joined {
             quota_owner: state.task.client_owner,
             task,
@@ -298,9 +307,11 @@ impl TaskChannels {
             _registered: registered,
             _provider: None,
         };
+
         if joined.require(Side::Client).is_err() && joined.require(Side::Provider).is_err() {
             return Err(ErrorCode::Unauthorized.into());
         }
+
         #[derive(Serialize)]
         struct Reply<'a> {
             task: TaskView<'a>,
@@ -311,6 +322,7 @@ impl TaskChannels {
             checkpoint: Option<&'a Checkpoint>,
             progress: Option<&'a Progress>,
         }
+
         let side = if joined.require(Side::Client).is_ok() {
             Side::Client
         } else {
@@ -319,6 +331,7 @@ impl TaskChannels {
         if side == Side::Provider && damage::stops(&state.task, state.checkpoint.as_ref()) {
             return Err(ErrorCode::TaskNotActive.into());
         }
+
         let reply = Json::of(&Reply {
             task: view(&state.task, side),
             last_input_seq: state.input.last_seq,
@@ -333,6 +346,7 @@ impl TaskChannels {
         if side == Side::Client {
             self.tell_stall(&state.task, outlet).await;
         }
+
         if joined.require(Side::Provider).is_ok() && !state.task.status.is_final() {
             let topic = provider_topic(task);
             joined._provider = Some(Box::new(
@@ -343,6 +357,7 @@ impl TaskChannels {
                     .await,
             ));
         }
+
         Ok(joined)
     }
 
@@ -355,6 +370,7 @@ impl TaskChannels {
         if task.status.is_final() || !is_old {
             return;
         }
+
         match shared.context.store.stalled_since(task.id).await {
             Ok(Some(since)) => {
                 outlet.push(
@@ -398,6 +414,7 @@ impl TaskChannels {
             .acquire_many_owned(wanted)
             .await
             .map_err(|_| ErrorCode::Draining)?;
+
         let task = joined.task;
         let by = joined.agent;
         let now = shared.context.environment.now();
@@ -405,6 +422,7 @@ impl TaskChannels {
             .context
             .quotas
             .add(joined.quota_owner, ROW_BYTES + chunk.bytes.len());
+
         let digest = Checksum::of(&chunk.bytes);
         let reply = Reply::to_push(outlet.clone(), reference.clone(), Json::clone).holding(room);
         let put = Box::new(PutChunk {
@@ -415,6 +433,7 @@ impl TaskChannels {
             digest,
             now,
         });
+
         self.writer(task)
             .submit(Weight::row(put.chunk.bytes.len()), Write::Put(put, reply))
             .await;
@@ -431,6 +450,7 @@ impl TaskChannels {
         let Some(before) = seq.checked_sub(1) else {
             return Ok(None);
         };
+
         self.settle(joined.task).await;
         let range = ChunkRange::BySeq {
             after: before.checked_sub(1),
@@ -442,6 +462,7 @@ impl TaskChannels {
             .store
             .read_channel_chunks(joined.task, direction, range, 1)
             .await;
+
         let found = read?.into_iter().map(|stored| stored.chunk);
         Ok(found
             .into_iter()
@@ -449,7 +470,8 @@ impl TaskChannels {
             .and_then(|chunk| chunk.half()))
     }
 
-    /// Waits until all earlier chunks are stored or rejected, so that later events cannot overtake them.
+    /// Waits until all earlier chunks are stored or rejected, so that later events cannot overtake
+    /// them.
     pub async fn settle(&self, task: TaskId) {
         let (reply, settled) = Reply::channel();
         self.writer(task)
@@ -464,11 +486,12 @@ impl TaskChannels {
         &self.0.writers[usize::from(task.as_bytes()[15]) % WRITERS]
     }
 
-    /// Closes a stream if its bytes match `closing`. Returns `true` if it was already closed with the same values. Only
-    /// one page of chunks is in memory at a time.
+    /// Closes a stream if its bytes match `closing`. Returns `true` if it was already closed with
+    /// the same values. Only one page of chunks is in memory at a time.
     ///
     /// # Errors
-    /// `missing_chunks`, `checksum_mismatch`, `stream_complete`, `task_not_active`, or a store error.
+    /// `missing_chunks`, `checksum_mismatch`, `stream_complete`, `task_not_active`, or a store
+    /// error.
     pub async fn complete_stream(
         &self,
         joined: &Joined,
@@ -484,6 +507,7 @@ impl TaskChannels {
             if checked.is_closed_with(&closing)? {
                 return Ok(true);
             }
+
             facts_of(&state.task).admit(joined.agent, direction.sender())?;
             let mut verifier = Verifier::new(&checked);
             let mut after = None;
@@ -504,6 +528,7 @@ impl TaskChannels {
                     .iter()
                     .for_each(|stored| verifier.feed(&stored.chunk));
             }
+
             verifier.finish(&closing)?;
             let close = CloseStream {
                 task,
@@ -540,6 +565,7 @@ impl TaskChannels {
                 Err(error) => return Err(error.into()),
             }
         }
+
         Err(ErrorCode::Overloaded.into())
     }
 
@@ -576,6 +602,7 @@ impl TaskChannels {
             .context
             .quotas
             .add(joined.quota_owner, checkpoint.state.as_bytes().len());
+
         shared
             .context
             .store
@@ -598,7 +625,8 @@ impl TaskChannels {
     }
 }
 
-/// A subtopic that the provider subscribes to only to show that it has joined; nothing is published on it.
+/// A subtopic that the provider subscribes to only to show that it has joined; nothing is published
+/// on it.
 fn provider_topic(task: TaskId) -> String {
     part(&task_channel_topic(task), "provider")
 }

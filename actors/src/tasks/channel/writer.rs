@@ -1,5 +1,5 @@
-//! Stores task channel chunks. Pending chunks of all tasks share one transaction, and each is acknowledged and
-//! published once it is durable.
+//! Stores task channel chunks. Pending chunks of all tasks share one transaction, and each is
+//! acknowledged and published once it is durable.
 
 use std::sync::Arc;
 
@@ -55,6 +55,7 @@ impl Commit for Writer {
                 }
             }
         }
+
         self.store(puts).await;
     }
 }
@@ -64,6 +65,7 @@ impl Writer {
         if batch.is_empty() {
             return;
         }
+
         let (puts, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let bounds = StreamBounds::from(&*self.context.limits);
         match self
@@ -89,6 +91,7 @@ impl Writer {
             #[serde(skip_serializing_if = "std::ops::Not::not")]
             duplicate: bool,
         }
+
         let direction = put.direction;
         if let Taken::New(nth) = taken {
             let to = Audience::Only(direction.sender().other());
@@ -104,6 +107,7 @@ impl Writer {
                 &told,
             );
         }
+
         Json::of(&Response {
             seq: put.chunk.seq,
             duplicate: taken == Taken::Duplicate,

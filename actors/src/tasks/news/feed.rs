@@ -1,4 +1,5 @@
-//! Delivers task notifications to one join of an agent's or user's topic: live events, and missed ones once.
+//! Delivers task notifications to one join of an agent's or user's topic: live events, and missed
+//! ones once.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +46,8 @@ struct Inner {
     progress: Progress,
     /// The latest live change sent for each task, tracked until the replay is done.
     newest: HashMap<TaskId, Change>,
-    /// Replayed notices and the time of the last. Their live publications may still arrive and are skipped.
+    /// Replayed notices and the time of the last. Their live publications may still arrive and are
+    /// skipped.
     missed: HashSet<Notice>,
     missed_at: Timestamp,
     /// The time up to which the replay is complete.
@@ -107,6 +109,7 @@ impl Joined {
             }),
             myself: myself.clone(),
         });
+
         let subscription = news
             .context
             .pubsub
@@ -143,7 +146,8 @@ impl Feed {
         self.outlet.push(class, name, payload)
     }
 
-    /// Retries a store read until it succeeds. Returns `None` if the join closes or the record does not exist.
+    /// Retries a store read until it succeeds. Returns `None` if the join closes or the record does
+    /// not exist.
     async fn read<T, F: Future<Output = StoreResult<T>>>(&self, read: impl Fn() -> F) -> Option<T> {
         while !self.outlet.is_closed() {
             match read().await {
@@ -155,6 +159,7 @@ impl Feed {
             }
             tokio::time::sleep(PAUSE).await;
         }
+
         None
     }
 
@@ -169,10 +174,12 @@ impl Feed {
         else {
             return;
         };
+
         self.news.begin(self.reader, heard, is_kept);
         // Changes with later timestamps may not all be visible yet.
         let settled_until = read_at.plus_ms(-KEPT_MS);
         self.inner.lock().progress = Progress::Telling;
+
         for (news, next) in news.iter().zip(news.iter().skip(1).map(Some).chain([None])) {
             if !self.tell_missed(news, news.at > settled_until).await {
                 return;
@@ -184,6 +191,7 @@ impl Feed {
             inner.is_new = true;
             self.ask(&mut inner);
         }
+
         let mut inner = self.inner.lock();
         inner.progress = Progress::CaughtUp;
         inner.newest = HashMap::new();
@@ -195,6 +203,7 @@ impl Feed {
         let Owner::Agent(agent) = self.reader else {
             return;
         };
+
         let context = &self.news.context;
         let found = self
             .read(|| {
@@ -208,13 +217,14 @@ impl Feed {
             .await;
     }
 
-    /// Replays one notice if it still applies. Returns whether the join is still open. A notice that `is_recent` is
-    /// recorded individually in the cursor.
+    /// Replays one notice if it still applies. Returns whether the join is still open. A notice
+    /// that `is_recent` is recorded individually in the cursor.
     async fn tell_missed(&self, news: &TaskNews, is_recent: bool) -> bool {
         let store = &self.news.context.store;
         let Some(task) = self.read(|| store.task(news.notice.task)).await else {
             return !self.outlet.is_closed();
         };
+
         // If its files cannot be read now, the notice says that it leaves the input out.
         let task = Box::pin(self.news.files.inline_task(task.clone()))
             .await
@@ -223,6 +233,7 @@ impl Feed {
             Some(hiring) => self.read(|| store.hiring(hiring)).await,
             None => None,
         };
+
         // A hiring that was retried tells of its new task alone.
         let hiring = hiring.filter(|hiring| hiring.task == task.id);
         let of_task = Task {
@@ -231,6 +242,7 @@ impl Feed {
         };
         let events = news.events(self.reader, &of_task);
         let shown = news.shown(task);
+
         for (event, about) in events {
             let Some(payload) = payload(self.reader, about, &shown, hiring.as_ref()) else {
                 continue;
@@ -242,6 +254,7 @@ impl Feed {
                 return false;
             }
         }
+
         true
     }
 
@@ -260,6 +273,7 @@ impl Feed {
                 if newest.is_some_and(|newest| notice.change.is_superseded_by(*newest)) {
                     return true;
                 }
+
                 // Under the lock, so that no newer event of this task slips in after the check.
                 match self.send(Class::Stream, event, payload) {
                     Outcome::Taken => {
@@ -276,6 +290,7 @@ impl Feed {
                     Outcome::Full => {}
                 }
             }
+
             if let Err(reason) = self.outlet.until_drained(stall_timeout).await {
                 self.outlet.fail(reason.reason());
                 return false;
@@ -285,7 +300,8 @@ impl Feed {
 
     /// Requests a read confirmation if anything sent is unconfirmed.
     fn ask(&self, inner: &mut Inner) {
-        // Live notices must not advance the cursor during the replay, or older ones would count as received.
+        // Live notices must not advance the cursor during the replay, or older ones would count as
+        // received.
         let heard = match inner.progress {
             Progress::Reading => return,
             _ if inner.is_asking || !inner.is_new => return,
@@ -295,6 +311,7 @@ impl Feed {
                 std::mem::replace(&mut inner.told, nothing.clone()).and(nothing)
             }
         };
+
         inner.is_new = false;
         inner.is_asking = true;
         let myself = self.myself.clone();
@@ -326,6 +343,7 @@ impl Feed {
         {
             inner.missed = HashSet::new();
         }
+
         inner.missed.contains(&notice)
     }
 
@@ -342,6 +360,7 @@ impl Feed {
                 .close(CloseCode::Overloaded, "the client is reading too slowly"),
             Outcome::Gone => {}
         }
+
         false
     }
 }
@@ -351,19 +370,23 @@ impl Listener for Feed {
         if name == event::CLOSE {
             return self.outlet.close();
         }
+
         let Some(notice) = notice_of(name, payload) else {
             if self.invitations.admit(name, payload) {
                 self.push(name, payload);
             }
             return;
         };
+
         let mut inner = self.inner.lock();
         if self.was_missed(&mut inner, notice) || !self.push(name, payload) {
             return;
         }
+
         if inner.progress != Progress::CaughtUp {
             inner.newest.insert(notice.task, notice.change);
         }
+
         inner.told.note(notice, self.news.context.environment.now());
         inner.is_new = true;
         self.ask(&mut inner);

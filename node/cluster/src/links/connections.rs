@@ -47,10 +47,12 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
                 continue;
             }
         };
+
         let Ok(place) = places.clone().try_acquire_owned() else {
             nodes.metrics.connection("refused");
             continue;
         };
+
         let nodes = nodes.clone();
         let tls = tls.clone();
         nodes.clone().tasks.spawn(async move {
@@ -136,7 +138,8 @@ async fn within<T>(
     agreed.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
-/// Passes a connection to the fabric after the handshake, and ensures that it either opens or closes.
+/// Passes a connection to the fabric after the handshake, and ensures that it either opens or
+/// closes.
 fn open(
     nodes: &Arc<Nodes>,
     connection: &Arc<crate::fabric::Connection>,
@@ -147,6 +150,7 @@ fn open(
     let Some(fabric) = nodes.fabric.get() else {
         return nodes.slots.clear(connection);
     };
+
     fabric.open(connection, io, was_accepted);
     let timeout = Duration::from_millis(nodes.config.down_after_ms);
     let connection = connection.clone();
@@ -169,6 +173,7 @@ fn set_options(nodes: &Nodes, stream: &TcpStream) -> io::Result<()> {
         .with_time(Duration::from_millis(config.suspect_after_ms.max(1_000)))
         .with_interval(probe)
         .with_retries(3);
+
     // Elsewhere, a link with unacknowledged data is ended by its missing heartbeats.
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(Duration::from_millis(config.down_after_ms)))?;
@@ -276,6 +281,7 @@ impl Dialler {
             {
                 continue;
             }
+
             target.is_dialling = true;
             self.dialling += 1;
             let nodes = self.nodes.clone();
@@ -301,12 +307,14 @@ impl Dialler {
         if let Err(failure) = &result {
             self.nodes.metrics.connection(outcome(failure));
         }
+
         let nodes = self.nodes.clone();
         let [chance] = nodes.environment.random();
         let wait_ms = |failures| RETRY.jittered_ms(failures, 50..=100, chance);
         let Some(target) = self.targets.get_mut(place) else {
             return;
         };
+
         target.is_dialling = false;
         target.is_oneself = matches!(result, Err(Failure::Oneself));
         match result {
@@ -324,6 +332,7 @@ impl Dialler {
                 {
                     self.nodes.refused_at(node);
                 }
+
                 let problem = failure.to_string();
                 if problem == target.problem {
                     tracing::debug!(place, problem, "still cannot connect to another node");
@@ -331,10 +340,12 @@ impl Dialler {
                     tracing::warn!(place, problem, "cannot connect to another node; retrying");
                     target.problem = problem;
                 }
+
                 target.next_at_ms = now_ms + wait_ms(target.failures);
                 target.failures = target.failures.saturating_add(1);
             }
         }
+
         self.count_unanswered();
     }
 
@@ -377,6 +388,7 @@ impl Dialler {
         let Some(name) = self.nodes.config.dns.clone() else {
             return;
         };
+
         let answer = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(&name)).await;
         let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let Some(found) =
@@ -384,10 +396,12 @@ impl Dialler {
         else {
             return;
         };
+
         let addresses: Vec<String> = found
             .take(self.nodes.limits.cluster_peers_max)
             .map(|address| address.to_string())
             .collect();
+
         // Addresses that left DNS are no longer dialled, but existing links stay.
         self.set(Source::Dns, &addresses);
         self.count_unanswered();

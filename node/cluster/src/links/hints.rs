@@ -1,4 +1,5 @@
-//! Address gossip: nodes share their own and their peers' addresses, so one seed is enough to find the cluster.
+//! Address gossip: nodes share their own and their peers' addresses, so one seed is enough to find
+//! the cluster.
 
 use std::collections::BTreeMap;
 
@@ -72,6 +73,7 @@ impl Nodes {
             others.rotate_left(usize::try_from(offset).unwrap_or(0));
             others.truncate(OTHERS_MAX);
         }
+
         Gossip {
             own: self.address.clone(),
             others,
@@ -84,6 +86,7 @@ impl Nodes {
         let Some(fallback) = &self.fallback else {
             return;
         };
+
         let Gossip { own, others, .. } = self.known_nodes();
         let header = Header {
             address: own,

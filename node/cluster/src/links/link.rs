@@ -1,10 +1,10 @@
-//! The link to one other node. One actor per node name carries the session and all traffic, so the node's messages and
-//! its up and down events arrive in one order.
+//! The link to one other node. One actor per node name carries the session and all traffic, so the
+//! node's messages and its up and down events arrive in one order.
 //!
-//! `Link::carrier` picks the transport per peer and direction. Frames switch to Redis at once when the direct
-//! connection ends, and after `cluster.suspect_after_ms` when it is silent or the peer reports receiving nothing. They
-//! switch back as soon as it is healthy. The session prevents loss, duplicates and reordering across a switch. Direct
-//! traffic never waits for Redis.
+//! `Link::carrier` picks the transport per peer and direction. Frames switch to Redis at once when
+//! the direct connection ends, and after `cluster.suspect_after_ms` when it is silent or the peer
+//! reports receiving nothing. They switch back as soon as it is healthy. The session prevents loss,
+//! duplicates and reordering across a switch. Direct traffic never waits for Redis.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -80,6 +80,7 @@ impl Link {
                 if let Some(replaced) = replaced {
                     replaced.connection.cut.cancel();
                 }
+
                 self.heartbeat();
                 self.pump();
             }
@@ -140,6 +141,7 @@ impl Link {
                     .for_each(|change| self.apply(change, "its link crashed"));
             }
         }
+
         self.pump();
     }
 
@@ -157,6 +159,7 @@ impl Link {
         if header.to.is_none() && !self.is_open(&key) {
             return self.greet(&key);
         }
+
         let heard = LivenessReport {
             key: key.clone(),
             draining: header.draining,
@@ -176,6 +179,7 @@ impl Link {
             }
             Err(refusal) => return self.nodes.refuse(&key, &refusal),
         }
+
         let mut state = self.peer.state.lock();
         let State {
             open,
@@ -189,25 +193,31 @@ impl Link {
         {
             direct.heard_at_ms = now_ms;
         }
+
         if let Some(direct) = direct
             .as_mut()
             .filter(|direct| direct.connection.id == header.hears)
         {
             direct.peer_confirmed_ms = now_ms;
         }
+
         let Some(open) = open.as_mut().filter(|open| open.key == key) else {
             return;
         };
+
         if header.to.is_some() && header.sent_us > 0 {
             *echo = Some((header.sent_us, now_us));
         }
+
         if header.echo_us > 0
             && let Some(taken) = now_us.checked_sub(header.echo_us.saturating_add(header.held_us))
         {
             *round_trip_us = Some(taken);
             self.nodes.metrics.round_trip(taken);
         }
-        // Epoch 0 means that the sender has no session yet; it is announcing itself and gets a reply.
+
+        // Epoch 0 means that the sender has no session yet; it is announcing itself and gets a
+        // reply.
         let mut received = None;
         if header.epoch > 0 && header.to.is_some() {
             let before = open.session.counts();
@@ -216,6 +226,7 @@ impl Link {
                 .metrics
                 .dropped(open.session.counts().messages_dropped - before.messages_dropped);
         }
+
         drop(state);
         if let Some(received) = received {
             if received.reset {
@@ -228,6 +239,7 @@ impl Link {
                     .for_each(|item| self.take_message(&key, &item))
             });
         }
+
         self.pump();
     }
 
@@ -240,8 +252,9 @@ impl Link {
             .is_some_and(|open| open.key == *key)
     }
 
-    /// Answers a broadcast announcement. That alone does not mark the sender up, since it may be a replay from a dead
-    /// process; a frame addressed to this incarnation must have been sent during its lifetime.
+    /// Answers a broadcast announcement. That alone does not mark the sender up, since it may be a
+    /// replay from a dead process; a frame addressed to this incarnation must have been sent during
+    /// its lifetime.
     fn greet(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
@@ -293,10 +306,12 @@ impl Link {
                 if let Some(mut open) = state.open.take() {
                     self.nodes.metrics.dropped(open.session.drop_all());
                 }
+
                 // Close the connection, which the process may still hold open.
                 if let Some(direct) = state.direct.take_if(|direct| direct.connection.peer == key) {
                     direct.connection.cut.cancel();
                 }
+
                 drop(state);
                 self.nodes.raise(Event::Down(key));
             }
@@ -310,6 +325,7 @@ impl Link {
              reachable");
             self.apply(change, "it is silent");
         }
+
         let mut state = self.peer.state.lock();
         if let Some(direct) = &state.direct
             && now_ms.saturating_sub(direct.heard_at_ms) >= self.nodes.config.down_after_ms
@@ -319,16 +335,19 @@ impl Link {
             direct.connection.cut.cancel();
             state.direct = None;
         }
+
         let is_due = now_ms >= state.heartbeat_at_ms;
         let owes = state
             .open
             .as_ref()
             .is_some_and(|open| open.session.has_pending_ack());
         drop(state);
+
         // Done by the link actor, so that it cannot race with a frame from the node.
         if is_due && self.nodes.forget(&self.peer) {
             return myself.stop(None);
         }
+
         self.pump();
         if is_due {
             self.heartbeat();
@@ -352,6 +371,7 @@ impl Link {
         let Some(direct) = &state.direct else {
             return fallback;
         };
+
         let carrier = Carrier {
             id: direct.connection.id,
             reliable: true,
@@ -377,14 +397,17 @@ impl Link {
             state.carrier = None;
             return;
         };
+
         if state.carrier != Some(carrier) {
             state.carrier = Some(carrier);
             state.carrier_since_ms = now_ms;
         }
+
         while let Some(open) = state.open.as_mut() {
             let Some(out) = open.session.poll(now_ms, carrier) else {
                 break;
             };
+
             let key = open.key.clone();
             state.sent_at_ms = now_ms;
             if !self.put(&state, carrier, &key, &out, now_us, None) {
@@ -394,6 +417,7 @@ impl Link {
                 return;
             }
         }
+
         let must_ack_now = state
             .open
             .as_ref()
@@ -415,6 +439,7 @@ impl Link {
         let Some(open) = state.open.as_mut() else {
             return;
         };
+
         let out = open.session.bare();
         let key = open.key.clone();
         if !self.put(&state, carrier, &key, &out, now_us, None) {
@@ -422,8 +447,8 @@ impl Link {
         }
     }
 
-    /// Sends a heartbeat on the current transport, and also on a bypassed direct connection, so that both ends notice
-    /// when it recovers.
+    /// Sends a heartbeat on the current transport, and also on a bypassed direct connection, so
+    /// that both ends notice when it recovers.
     fn heartbeat(&self) {
         // Called before locking, because it locks every peer's state.
         let known_nodes = self.nodes.known_nodes();
@@ -431,6 +456,7 @@ impl Link {
         let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
         state.heartbeat_at_ms = now_ms + self.nodes.config.heartbeat_ms;
+
         let direct = state
             .direct
             .as_ref()
@@ -440,6 +466,7 @@ impl Link {
             .open
             .as_mut()
             .map(|open| (open.key.clone(), open.session.bare()));
+
         let mut is_taken = false;
         if let Some(connection) = direct {
             // A new incarnation has no session yet.
@@ -461,11 +488,13 @@ impl Link {
                 Some(&known_nodes),
             );
         }
+
         if let (Some((key, out)), Some(carrier)) =
             (open, carrier.filter(|carrier| !carrier.reliable))
         {
             is_taken |= self.put(&state, carrier, &key, &out, now_us, Some(&known_nodes));
         }
+
         if !is_taken {
             give_back_bare(&mut state);
         }
@@ -498,6 +527,7 @@ impl Link {
             hears: self.hears(state, now_us / 1_000),
             ..out.header(self.nodes.header(Some(to.clone())))
         };
+
         if let Some(Gossip {
             own,
             others,
@@ -508,6 +538,7 @@ impl Link {
             header.others.clone_from(others);
             header.sightings.clone_from(sightings);
         }
+
         let frame = match Frame::encode(&header, &out.items) {
             Ok(frame) => frame,
             Err(error) => {
@@ -515,6 +546,7 @@ impl Link {
                 return false;
             }
         };
+
         if !carrier.reliable {
             return self
                 .nodes
@@ -522,6 +554,7 @@ impl Link {
                 .as_ref()
                 .is_some_and(|fallback| fallback.send(to, frame));
         }
+
         // Never send over a connection to a different incarnation of the node.
         let direct = state.direct.as_ref().map(|direct| &direct.connection);
         direct.is_some_and(|connection| {
@@ -613,6 +646,7 @@ mod tests {
         hear(&nodes, key("b", 1), Some(nodes.me.clone()));
         until(|| *receiver.came.lock() == [key("b", 1)]).await;
         let peer = nodes.find_peer("b").unwrap();
+
         // Act as if the link's wake-up had been lost in the crash.
         peer.is_woken.store(true, Ordering::SeqCst);
         hear(&nodes, key("b", 2), Some(nodes.me.clone()));
@@ -622,6 +656,7 @@ mod tests {
             (peer.pending_bytes(), peer.is_woken.load(Ordering::SeqCst)),
             (0, false)
         );
+
         let noted = || Message::InterestNoted {
             token: 1,
             knows_wildcard: true,
@@ -641,6 +676,7 @@ mod tests {
         for peer in [&known, &stranger] {
             peer.tell(LinkMessage::Tick);
         }
+
         until(|| nodes.find_peer("c").is_none()).await;
         // A heartbeat is due when it is looked who is a stranger.
         until(|| known.state.lock().heartbeat_at_ms > 0).await;

@@ -67,6 +67,7 @@ impl ClusterMetrics {
         let up = || status.nodes.iter().filter(|node| node.state.is_up());
         self.nodes.set(gauge(up().count()));
         self.isolated.set(i64::from(status.isolated));
+
         for transport in ["direct", "redis", "none"] {
             let links =
                 up().filter(|node| !node.is_self && node.transport.unwrap_or("none") == transport);
@@ -74,6 +75,7 @@ impl ClusterMetrics {
                 .get_or_create(&[("transport", transport)])
                 .set(gauge(links.count()));
         }
+
         self.outbox_bytes.set(gauge(
             status.nodes.iter().map(|node| node.outbox_bytes).sum(),
         ));

@@ -95,7 +95,8 @@ pub(crate) struct Direct {
     pub(crate) connection: Arc<Connection>,
     /// When the last frame arrived, on the monotonic clock.
     pub(crate) heard_at_ms: u64,
-    /// When the connection was opened or the peer last confirmed receiving on it, in monotonic milliseconds.
+    /// When the connection was opened or the peer last confirmed receiving on it, in monotonic
+    /// milliseconds.
     pub(crate) peer_confirmed_ms: u64,
 }
 
@@ -121,8 +122,8 @@ impl Peer {
         }
     }
 
-    /// Whether a tick has nothing to do: the direct connection has worked both ways since `recent_ms`, and no heartbeat
-    /// or acknowledgement is due.
+    /// Whether a tick has nothing to do: the direct connection has worked both ways since
+    /// `recent_ms`, and no heartbeat or acknowledgement is due.
     pub fn can_skip_tick(&self, now_ms: u64, recent_ms: u64) -> bool {
         /// On a busy link another frame follows within this time, and carries the acknowledgement.
         const NEXT_FRAME_MS: u64 = 200;
@@ -131,6 +132,7 @@ impl Peer {
         else {
             return false;
         };
+
         carrier.id == direct.connection.id
             && direct.heard_at_ms.min(direct.peer_confirmed_ms) >= recent_ms
             && now_ms < state.heartbeat_at_ms
@@ -184,6 +186,7 @@ impl Peer {
         let Some(open) = state.open.as_mut().filter(|open| open.key == *to) else {
             return false;
         };
+
         let before = open.session.counts();
         let pushed = open.session.push(message, nodes.next_epoch());
         let dropped = open.session.counts().messages_dropped - before.messages_dropped;
@@ -197,6 +200,7 @@ impl Peer {
             }
             Err(Refused::Reset) => self.tell(LinkMessage::Overflowed(to.clone())),
         }
+
         pushed.is_ok()
     }
 }

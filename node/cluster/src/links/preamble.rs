@@ -1,5 +1,5 @@
-//! The handshake on a new connection: two nodes identify themselves, check that they are compatible, and decide
-//! whether this connection becomes their link.
+//! The handshake on a new connection: two nodes identify themselves, check that they are
+//! compatible, and decide whether this connection becomes their link.
 //!
 //! ```text
 //! dials                     accepts
@@ -12,8 +12,8 @@
 //!                            Refused: there is a link
 //! ```
 //!
-//! Each message is a length (2 bytes, big endian) and MessagePack with field names. Messages have a size limit, and
-//! the whole handshake has a timeout.
+//! Each message is a length (2 bytes, big endian) and MessagePack with field names. Messages have a
+//! size limit, and the whole handshake has a timeout.
 
 use std::io;
 use std::sync::Arc;
@@ -85,7 +85,8 @@ pub enum Failure {
     Linked(NodeKey),
 }
 
-/// Runs the handshake. The returned connection is already registered as the link in [`Nodes::slots`].
+/// Runs the handshake. The returned connection is already registered as the link in
+/// [`Nodes::slots`].
 pub async fn agree(
     nodes: &Nodes,
     io: &mut Io,
@@ -105,6 +106,7 @@ pub async fn agree(
     } else {
         be_decided(nodes, io, &connection).await?;
     }
+
     candidate.agreed();
     Ok(connection)
 }
@@ -148,6 +150,7 @@ async fn be_greeted(
         }
         Err(failure) => return Err(refuse(io, failure).await),
     };
+
     say(io, &hello(nodes, id)).await?;
     match hear(io).await? {
         HandshakeMessage::Agreed => Ok((key, id)),
@@ -168,6 +171,7 @@ async fn decide(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) -> Res
                 },
             )
             .await?;
+
             match hear(io).await? {
                 HandshakeMessage::Held { held: true } => {
                     return Err(refuse_linked(io, &connection.peer).await);
@@ -176,10 +180,12 @@ async fn decide(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) -> Res
                 _ => return Err(Failure::Malformed),
             }
         }
+
         if !slots.replace(connection).await {
             return Err(refuse_linked(io, &connection.peer).await);
         }
     }
+
     say(io, &HandshakeMessage::Stand).await
 }
 
@@ -243,9 +249,11 @@ fn check(
         HandshakeMessage::Refused { reason, .. } => return Err(by_peer(reason)),
         _ => return Err(Failure::Malformed),
     };
+
     if !is_name(cluster) || !is_name(node) {
         return Err(Failure::Malformed);
     }
+
     let key = NodeKey {
         name: node.clone(),
         incarnation,
@@ -258,6 +266,7 @@ fn check(
             nodes.me
         )));
     }
+
     if version < PROTOCOL_VERSION_MIN || version_min > PROTOCOL_VERSION {
         return Err(Failure::Refused(format!(
             "{key} supports protocol versions {version_min} to {version}, but {} supports \
@@ -265,12 +274,14 @@ fn check(
             nodes.me
         )));
     }
+
     if certificate.is_some_and(|certificate| !tls::is_valid_for_node(certificate, node)) {
         return Err(Failure::Refused(format!(
             "{key} presented a certificate that was issued for another node. Create a certificate for \
              each node name with `muster cluster cert`"
         )));
     }
+
     match nodes.admits(&key) {
         Ok(()) => Ok((key, connection)),
         Err(Refusal::Oneself) => Err(Failure::Oneself),
@@ -291,6 +302,7 @@ async fn refuse(io: &mut Io, failure: Failure) -> Failure {
         )
         .await;
     }
+
     failure
 }
 

@@ -1,9 +1,9 @@
 //! Keeps one connection per remote node as its link, and makes both ends agree on it.
 //!
-//! When two nodes dial each other at once, or one redials after losing a connection that the other still holds, the
-//! node with the smaller name decides. It accepts the first connection. A later one replaces it only if the peer says
-//! that it no longer holds the first. So a late dial cannot displace a healthy link, and a half-open link is replaced
-//! at once.
+//! When two nodes dial each other at once, or one redials after losing a connection that the other
+//! still holds, the node with the smaller name decides. It accepts the first connection. A later
+//! one replaces it only if the peer says that it no longer holds the first. So a late dial cannot
+//! displace a healthy link, and a half-open link is replaced at once.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -34,7 +34,8 @@ impl Slot {
     }
 }
 
-/// Guards a connection in handshake. Dropping it before `agreed`, as on a timeout, removes the connection.
+/// Guards a connection in handshake. Dropping it before `agreed`, as on a timeout, removes the
+/// connection.
 pub struct Candidate<'a> {
     slots: &'a Slots,
     connection: Arc<Connection>,
@@ -57,6 +58,7 @@ impl Slots {
             .or_default()
             .candidates
             .insert(connection.id);
+
         Candidate {
             slots: self,
             connection: connection.clone(),
@@ -110,6 +112,7 @@ impl Slots {
             }
             self.clear(&current);
         }
+
         true
     }
 
@@ -154,6 +157,7 @@ impl Drop for Candidate<'_> {
                 slots.remove(&connection.peer.name);
             }
         }
+
         drop(slots);
         if !self.is_agreed {
             connection.cut.cancel();
@@ -185,6 +189,7 @@ mod tests {
         let second = connection(3);
         let candidate = slots.consider(&first);
         assert!(slots.stand(&first).is_ok() && slots.stand(&second).is_err());
+
         // The other waits until nothing is left of the first, which is never opened.
         let given_up = async {
             tokio::task::yield_now().await;
@@ -193,6 +198,7 @@ mod tests {
         let (replaced, ()) = tokio::join!(slots.replace(&second), given_up);
         assert!(replaced && slots.holds("b", second.id) && !slots.holds("b", first.id));
         slots.clear(&second);
+
         let candidate = slots.consider(&first);
         assert!(slots.stand(&first).is_ok());
         drop(candidate);

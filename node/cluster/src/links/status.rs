@@ -145,6 +145,7 @@ impl Nodes {
             address: self.address.as_ref().map(ToString::to_string),
             ..NodeStatus::oneself(&self.me, self.is_draining())
         });
+
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         Status {
             cluster: self.cluster.to_string(),
@@ -162,6 +163,7 @@ impl Nodes {
             heard_ms_ago: now_ms.saturating_sub(known.heard_at_ms),
             ..NodeStatus::oneself(&known.key, known.draining)
         };
+
         let Some(peer) = peer else { return status };
         status.address = peer.address.lock().as_ref().map(ToString::to_string);
         let state = peer.state.lock();
@@ -174,6 +176,7 @@ impl Nodes {
             };
             status.transport_since_ms = Some(now_ms.saturating_sub(state.carrier_since_ms));
         }
+
         status.round_trip_us = state.round_trip_us;
         status.resets = state.resets;
         if let Some(open) = &state.open {

@@ -1,4 +1,5 @@
-//! Supervises the link actors. A crashed link is restarted and its session reset, because its progress is unknown.
+//! Supervises the link actors. A crashed link is restarted and its session reset, because its
+//! progress is unknown.
 
 use std::sync::Arc;
 
@@ -44,6 +45,7 @@ impl Actor for LinkSupervisor {
                 peer.tell(LinkMessage::Crashed);
             }
         }
+
         Ok(())
     }
 }

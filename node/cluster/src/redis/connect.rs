@@ -1,7 +1,8 @@
-//! Connecting to Redis: address and credentials from the URL, TLS, and a bound on the size of one reply.
+//! Connecting to Redis: address and credentials from the URL, TLS, and a bound on the size of one
+//! reply.
 //!
-//! RESP3 (Redis 6 or newer, or Valkey) lets one connection both publish and subscribe. A message longer than any frame
-//! ends the connection.
+//! RESP3 (Redis 6 or newer, or Valkey) lets one connection both publish and subscribe. A message
+//! longer than any frame ends the connection.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,7 +53,8 @@ pub type Opened = (
 );
 
 impl Server {
-    /// Parses the settings. `answer_bytes_max` bounds one Redis message, and `timeout` the wait for a reply.
+    /// Parses the settings. `answer_bytes_max` bounds one Redis message, and `timeout` the wait for
+    /// a reply.
     ///
     /// Fails on invalid settings. The message never includes the URL.
     pub fn new(
@@ -94,12 +96,14 @@ impl Server {
                 ));
             }
         };
+
         // RESP3 interleaves pushed messages with replies on one connection.
         let info = info
             .redis_settings()
             .clone()
             .set_protocol(ProtocolVersion::RESP3)
             .set_skip_set_lib_name();
+
         Ok(Self {
             address,
             info,
@@ -108,10 +112,11 @@ impl Server {
         })
     }
 
-    /// Opens a connection whose push messages go to `pushed`. The consumer must reset `unread` to 0 after each message
-    /// or reply.
+    /// Opens a connection whose push messages go to `pushed`. The consumer must reset `unread` to 0
+    /// after each message or reply.
     ///
-    /// Fails if Redis is unreachable or rejects the connection. The error never includes the password.
+    /// Fails if Redis is unreachable or rejects the connection. The error never includes the
+    /// password.
     pub async fn open(
         &self,
         pushed: impl redis::aio::AsyncPushSender,
@@ -125,6 +130,7 @@ impl Server {
                 unread,
                 max: self.answer_bytes_max,
             };
+
             let config = AsyncConnectionConfig::new()
                 .set_response_timeout(Some(self.timeout))
                 .set_push_sender(pushed);
@@ -146,6 +152,7 @@ impl Server {
             .filter(|char| !char.is_control())
             .take(300)
             .collect();
+
         match self.info.password().filter(|password| !password.is_empty()) {
             // A truncated password would escape redaction, so these errors are replaced entirely.
             Some(_) if text.contains("HELLO") || text.contains("AUTH") => {
@@ -193,11 +200,12 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
                 .into(),
         ));
     }
+
     tls::client_config(roots).map_err(|error| ConfigError(error.to_string()))
 }
 
-/// A stream that fails when one message exceeds `max`. The client library would otherwise buffer whatever length Redis
-/// announces.
+/// A stream that fails when one message exceeds `max`. The client library would otherwise buffer
+/// whatever length Redis announces.
 struct Bounded {
     io: Io,
     /// Bytes read since the last complete message or reply.

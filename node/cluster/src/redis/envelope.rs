@@ -1,17 +1,18 @@
-//! Encrypts frames for Redis, which is untrusted: it cannot read, forge, alter or replay a frame, nor redirect it to
-//! another node or incarnation.
+//! Encrypts frames for Redis, which is untrusted: it cannot read, forge, alter or replay a frame,
+//! nor redirect it to another node or incarnation.
 //!
 //! ```text
 //! format (1 byte) · stream (16) · number (8, big endian) · frame, sealed with ChaCha20-Poly1305 (16 more)
 //! ```
 //!
-//! Each process derives its own key (HKDF-SHA256) from the cluster secret, the cluster name and the *stream*, a random
-//! id drawn at startup. The envelope's number can therefore be the nonce without ever repeating. The channel name,
-//! which includes the recipient's incarnation, is authenticated with the frame. Numbers within a stream only rise; a
-//! replayed or overtaken envelope is dropped. The frame names its sender, and any holder of the secret is trusted.
+//! Each process derives its own key (HKDF-SHA256) from the cluster secret, the cluster name and the
+//! *stream*, a random id drawn at startup. The envelope's number can therefore be the nonce without
+//! ever repeating. The channel name, which includes the recipient's incarnation, is authenticated
+//! with the frame. Numbers within a stream only rise; a replayed or overtaken envelope is dropped.
+//! The frame names its sender, and any holder of the secret is trusted.
 //!
-//! Encrypting is as simple as signing, and hides agents' data from Redis, which can only lose or delay frames.
-//! Certificates, which tie a peer to a node name, apply to direct links only.
+//! Encrypting is as simple as signing, and hides agents' data from Redis, which can only lose or
+//! delay frames. Certificates, which tie a peer to a node name, apply to direct links only.
 
 use std::sync::Arc;
 
@@ -31,8 +32,9 @@ const HEAD_BYTES: usize = 1 + STREAM_BYTES + 8;
 pub const OVERHEAD_BYTES: usize = HEAD_BYTES + MAX_TAG_LEN;
 /// The HKDF context label.
 const PURPOSE: &[u8] = b"muster cluster envelope 1";
-/// Bound on streams tracked for replay protection; the least recently active is evicted. Each stream is one process, so
-/// a replay becomes possible only after a node has outlived this many peers.
+/// Bound on streams tracked for replay protection; the least recently active is evicted. Each
+/// stream is one process, so a replay becomes possible only after a node has outlived this many
+/// peers.
 const STREAMS_MAX: usize = 4_096;
 
 type Stream = [u8; STREAM_BYTES];
@@ -116,6 +118,7 @@ impl Sealer {
         envelope.extend_from_slice(&self.last.to_be_bytes());
         let authenticated = authenticated(&envelope, channel);
         envelope.extend_from_slice(frame);
+
         let (_, sealed) = envelope.split_at_mut(HEAD_BYTES);
         let tag = self
             .key
@@ -171,6 +174,7 @@ impl Opener {
         if envelope.len() < OVERHEAD_BYTES || envelope[0] != FORM {
             return Err(Refused::Malformed);
         }
+
         let authenticated = authenticated(&envelope[..HEAD_BYTES], channel);
         let (stream, number) = envelope[1..HEAD_BYTES].split_at(STREAM_BYTES);
         let stream: Stream = stream.try_into().map_err(|_| Refused::Malformed)?;
@@ -185,9 +189,11 @@ impl Opener {
             .open_in_place(nonce(number), Aad::from(authenticated), sealed)
             .map_err(|_| Refused::Forged)?
             .len();
+
         if known.is_some_and(|known| number <= known.last) {
             return Err(Refused::Repeated);
         }
+
         self.known
             .insert(stream, VerifiedStream { key, last: number });
         envelope.truncate(HEAD_BYTES + length);
@@ -239,6 +245,7 @@ mod tests {
                 Err(Refused::Repeated)
             );
         }
+
         let one = sealer.seal(CHANNEL, b"same").unwrap();
         let other = sealer.seal(CHANNEL, b"same").unwrap();
         assert_ne!(
@@ -272,6 +279,7 @@ mod tests {
             // The same letters, divided otherwise.
             Secret::new("a secret that is as long as one has to befleet", ""),
         ];
+
         for other in others {
             assert_eq!(
                 open(&mut Opener::new(other), CHANNEL, &envelope),
@@ -292,9 +300,11 @@ mod tests {
             open(&mut opener, CHANNEL, &recorded[3]).is_ok(),
             "some may be lost"
         );
+
         for envelope in &recorded[..4] {
             assert_eq!(open(&mut opener, CHANNEL, envelope), Err(Refused::Repeated));
         }
+
         assert!(open(&mut opener, CHANNEL, &recorded[4]).is_ok());
         let mut other = self::sealer(2);
         assert!(open(&mut opener, CHANNEL, &other.seal(CHANNEL, b"y").unwrap()).is_ok());
@@ -306,11 +316,13 @@ mod tests {
             known: Cache::new(3),
             ..Opener::new(secret())
         };
+
         for stream in 0..50 {
             let mut envelope = sealer(stream).seal(CHANNEL, b"x").unwrap();
             envelope[HEAD_BYTES] ^= 1;
             assert_eq!(open(&mut opener, CHANNEL, &envelope), Err(Refused::Forged));
         }
+
         assert_eq!(opener.known.count(), 0);
         let mut first = sealer(0);
         for stream in 1..50 {
@@ -324,6 +336,7 @@ mod tests {
                 .is_ok()
             );
         }
+
         assert_eq!(opener.known.count(), 3);
         assert!(
             opener.known.get(&[0; STREAM_BYTES]).is_some(),

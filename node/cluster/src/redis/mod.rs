@@ -1,11 +1,13 @@
-//! Transport over Redis or Valkey pub/sub, for discovery and for nodes whose direct link is down or disabled.
+//! Transport over Redis or Valkey pub/sub, for discovery and for nodes whose direct link is down or
+//! disabled.
 //!
-//! Each process subscribes to `muster:CLUSTER:NODE#INCARNATION` and to the broadcast channel `muster:CLUSTER`. One
-//! connection both publishes and subscribes. It is healthy while messages arrive, as the node's own announcements do on
-//! every heartbeat. When none do, or Redis times out, it is reopened, and the session resends the lost frames.
+//! Each process subscribes to `muster:CLUSTER:NODE#INCARNATION` and to the broadcast channel
+//! `muster:CLUSTER`. One connection both publishes and subscribes. It is healthy while messages
+//! arrive, as the node's own announcements do on every heartbeat. When none do, or Redis times out,
+//! it is reopened, and the session resends the lost frames.
 //!
-//! The outgoing queue is bounded (`limits.cluster_redis_queue_bytes_max`) and dropped when Redis goes down. Incoming
-//! frames are passed on without buffering.
+//! The outgoing queue is bounded (`limits.cluster_redis_queue_bytes_max`) and dropped when Redis
+//! goes down. Incoming frames are passed on without buffering.
 
 mod connect;
 mod envelope;
@@ -65,7 +67,8 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Memory used by a queued frame in addition to its payload.
 const QUEUED_OVERHEAD_BYTES: usize = 96;
 
-/// A process's channel, or the broadcast channel if `key` is `None`. Names contain neither `:` nor `#`.
+/// A process's channel, or the broadcast channel if `key` is `None`. Names contain neither `:` nor
+/// `#`.
 fn channel(cluster: &str, key: Option<&NodeKey>) -> String {
     key.map_or_else(
         || format!("muster:{cluster}"),
@@ -137,8 +140,8 @@ pub struct Parts<'a> {
 }
 
 impl Redis {
-    /// Does not connect until [`Transport::start`]. Fails if the settings are invalid, or the secret is missing or too
-    /// short.
+    /// Does not connect until [`Transport::start`]. Fails if the settings are invalid, or the
+    /// secret is missing or too short.
     pub fn new(parts: Parts<'_>) -> Result<Self, RunError> {
         let Parts {
             config,
@@ -156,12 +159,14 @@ impl Redis {
                  and be the same on every node. You can generate a secret with `openssl rand -hex 32`"
             ))
         })?;
+
         let secret = Secret::new(secret, &config.name);
         let answer_bytes_max = limits.cluster_message_bytes_max
             + ITEM_OVERHEAD_BYTES
             + FRAME_OVERHEAD_BYTES_MAX
             + envelope::OVERHEAD_BYTES
             + SLACK_BYTES;
+
         let timeout = Duration::from_millis(config.suspect_after_ms);
         let sealer = Sealer::new(&secret, environment.random())
             .ok_or("cannot derive an encryption key from `MUSTER_CLUSTER_SECRET`")?;
@@ -249,6 +254,7 @@ impl Transport for Redis {
                 tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
             }
         };
+
         let _in_time = tokio::time::timeout(CLOSE_TIMEOUT, sent).await;
         self.0.stop.cancel();
         self.0.tasks.close();
@@ -261,6 +267,7 @@ impl Inner {
         if !self.is_up.load(Ordering::Acquire) {
             return false;
         }
+
         let mut queue = self.queue.lock();
         let bytes = queued.bytes();
         if queue.bytes + bytes > self.queue_bytes_max {
@@ -268,6 +275,7 @@ impl Inner {
             self.metrics.dropped("full", 1);
             return false;
         }
+
         queue.bytes += bytes;
         queue.frames.push_back(queued);
         self.metrics.waits(queue.bytes);
@@ -289,12 +297,14 @@ impl Inner {
             } else {
                 tracing::debug!(problem, "the Redis transport is still down");
             }
+
             *self.problem.lock() = problem;
             failures = if held_ms.is_some_and(|ms| ms >= STEADY_MS) {
                 0
             } else {
                 failures.saturating_add(1)
             };
+
             let [chance] = self.environment.random();
             let wait_ms = RETRY.jittered_ms(failures, 50..=100, chance);
             let wait = tokio::time::sleep(Duration::from_millis(wait_ms));
@@ -319,6 +329,7 @@ impl Inner {
             .subscribe(&channels[..])
             .await
             .map_err(|error| self.server.describe(&error))?;
+
         // Optional: the Redis user may lack permission for `INFO`.
         let info = redis::cmd("INFO")
             .arg("cluster")
@@ -326,6 +337,7 @@ impl Inner {
             .await;
         *self.reach.lock() = Reach::new(info.as_deref().ok());
         self.come_up();
+
         let mut timer = tokio::time::interval(Duration::from_millis(self.heartbeat_ms));
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -365,6 +377,7 @@ impl Inner {
         if !queue.frames.is_empty() {
             self.metrics.dropped("down", queue.frames.len());
         }
+
         was_up.then(|| {
             let now_ms = self.environment.monotonic_ms();
             now_ms.saturating_sub(self.since_ms.swap(now_ms, Ordering::Relaxed))
@@ -384,6 +397,7 @@ impl Inner {
                 let envelope = sealed.ok_or("cannot encrypt a frame")?;
                 pipeline.cmd("PUBLISH").arg(channel).arg(envelope);
             }
+
             let begun_us = self.environment.monotonic_us();
             let answered = pipeline.query_async::<Vec<u64>>(connection).await;
             unread.store(0, Ordering::Relaxed);
@@ -391,6 +405,7 @@ impl Inner {
             self.note_published(&receivers, self.environment.monotonic_us() - begun_us);
             self.note_absent(&batch, &receivers, inbound);
         }
+
         self.is_publishing.store(false, Ordering::Release);
         Ok(())
     }
@@ -407,8 +422,8 @@ impl Inner {
         );
     }
 
-    /// A channel without subscribers means that its process has exited or lost Redis. Shortly after Redis or this
-    /// connection starts, the process may simply not have subscribed yet.
+    /// A channel without subscribers means that its process has exited or lost Redis. Shortly after
+    /// Redis or this connection starts, the process may simply not have subscribed yet.
     fn note_absent(&self, batch: &[Queued], receivers: &[u64], inbound: &dyn Inbound) {
         let now_ms = self.environment.monotonic_ms();
         let is_steady = now_ms.saturating_sub(self.since_ms.load(Ordering::Relaxed)) >= STEADY_MS;
@@ -433,6 +448,7 @@ impl Inner {
             bytes += queued.bytes();
             batch.push(queued);
         }
+
         queue.bytes -= bytes;
         // Set under the lock, so that an empty queue is never seen with a stale flag.
         self.is_publishing
@@ -445,6 +461,7 @@ impl Inner {
         if push.kind != PushKind::Message {
             return;
         }
+
         let taken = match <[Value; 2]>::try_from(push.data) {
             Ok([Value::BulkString(channel), Value::BulkString(envelope)]) => {
                 self.open(&channel, envelope)
@@ -482,6 +499,7 @@ impl Inner {
             // Expected after a reconnect: the new connection may overtake frames of the old one.
             return;
         }
+
         let now_ms = self.environment.monotonic_ms();
         let mut unlogged_rejections = self.unlogged_rejections.lock();
         unlogged_rejections.0 += 1;

@@ -1,7 +1,7 @@
 //! Whether Redis reaches a process, judged by the subscriber count of its channel.
 //!
-//! A count of zero means that the process is gone only on a standalone server that has counted it before. In a Redis
-//! Cluster each server counts only its own subscribers.
+//! A count of zero means that the process is gone only on a standalone server that has counted it
+//! before. In a Redis Cluster each server counts only its own subscribers.
 
 use std::collections::HashSet;
 
@@ -17,7 +17,8 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// `info` is the reply to `INFO cluster`. Unless it says standalone, a Redis Cluster is assumed.
+    /// `info` is the reply to `INFO cluster`. Unless it says standalone, a Redis Cluster is
+    /// assumed.
     #[must_use]
     pub fn new(info: Option<&str>) -> Self {
         let counts_all =
@@ -28,7 +29,8 @@ impl Reach {
         }
     }
 
-    /// Records a channel's subscriber count. Returns whether it shows that the process has ended or lost Redis.
+    /// Records a channel's subscriber count. Returns whether it shows that the process has ended or
+    /// lost Redis.
     pub fn note(&mut self, node: &NodeKey, listeners: u64) -> bool {
         if listeners == 0 {
             return self.counts_all && self.reached.contains(node);

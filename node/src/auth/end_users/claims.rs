@@ -4,8 +4,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user::IdentityProvider;
 use serde_json::Value;
 
-/// The claims that can name the app. Only the first that a token has counts, so a token that the app has obtained for
-/// another `aud` stays refused.
+/// The claims that can name the app. Only the first that a token has counts, so a token that the
+/// app has obtained for another `aud` stays refused.
 const AUDIENCE_CLAIMS: [&str; 3] = ["aud", "azp", "client_id"];
 
 /// Says which claim is wrong.
@@ -19,12 +19,14 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
             "the token's `iss` claim does not match the app's `jwks.issuer` setting".into(),
         );
     }
+
     let usual = AUDIENCE_CLAIMS
         .into_iter()
         .find(|name| !claims[*name].is_null());
     let Some(name) = provider.audience_claim.as_deref().or(usual) else {
         return Err("the token must have an `aud`, `azp` or `client_id` claim".into());
     };
+
     if !strings(&claims[name])
         .any(|given| alternatives(&provider.audience).any(|audience| audience == given))
     {
@@ -32,6 +34,7 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
             "the token's `{name}` claim does not match the app's `jwks.audience` setting"
         ));
     }
+
     Ok(())
 }
 
@@ -53,7 +56,8 @@ fn strings(claim: &Value) -> impl Iterator<Item = &str> {
         .filter_map(Value::as_str)
 }
 
-/// Auth0's issuer ends with a slash that its dashboard does not show, and Google's comes with or without its scheme.
+/// Auth0's issuer ends with a slash that its dashboard does not show, and Google's comes with or
+/// without its scheme.
 fn plain_issuer(issuer: &str) -> &str {
     issuer
         .strip_prefix("https://")

@@ -1,5 +1,5 @@
-//! One claim: reads the history, calls the server, and writes its response to the task. The worker drops this when the
-//! task is cancelled or the claim is lost, which closes the request.
+//! One claim: reads the history, calls the server, and writes its response to the task. The worker
+//! drops this when the task is cancelled or the claim is lost, which closes the request.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,6 +58,7 @@ pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Jso
         .await
         .unwrap_or_else(Outcome::Failed);
     attempt.remote_task = None;
+
     let failure = match outcome {
         Outcome::Completed(output) => return Ok(output),
         Outcome::AfterTools | Outcome::NotStreamed => return Ok(None),
@@ -78,11 +79,13 @@ pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Jso
             url.path(),
             output::printable(&failure.message)
         ));
+
         attempt
             .send("fail", failure.fields())
             .await
             .map_err(|_| Error::fatal(&failure.message))?;
     }
+
     attempt.claim.forget().await
 }
 
@@ -133,6 +136,7 @@ impl Attempt {
                 "`muster connect` requested the task's input, but Muster returned an empty response",
             )
         })?;
+
         let thread = task["conversation_id"]
             .as_str()
             .map_or_else(|| turn.id.to_string(), str::to_owned);
@@ -167,6 +171,7 @@ impl Attempt {
             ),
             ("accept", is_streamed.then(|| "text/event-stream".into())),
         ];
+
         told.into_iter()
             .filter_map(|(name, value)| {
                 Some((
@@ -196,6 +201,7 @@ impl Attempt {
                     .as_deref()
                     .or(self.claim.task()["capability"].as_str())
                     .unwrap_or_default();
+
                 if *protocol == Protocol::Openai {
                     (
                         server.model_url("/chat/completions"),
@@ -216,6 +222,7 @@ impl Attempt {
                 )
             }
         };
+
         let headers = self.headers(decoder.is_streamed());
         let idle = self.relay.idle_timeout;
         let posted = timeout(idle, Box::pin(self.post(url, &headers, &body))).await;
@@ -246,6 +253,7 @@ impl Attempt {
                 posted => return posted,
             }
         }
+
         let response = server
             .post(url, headers, &without_encrypted_reasoning(body))
             .await?;
@@ -264,6 +272,7 @@ impl Attempt {
                 .flatten()
                 .find_map(remote_task)
                 .or(self.remote_task.take());
+
             for used in reads
                 .iter()
                 .flatten()
@@ -272,6 +281,7 @@ impl Attempt {
             {
                 self.claim.report(used).await.map_err(refused)?;
             }
+
             for chunk in chunks(reads.drain(..).flatten()) {
                 self.send(
                     "stream_chunk",
@@ -279,10 +289,12 @@ impl Attempt {
                 )
                 .await?;
             }
+
             if has_deltas && !unsent.is_closed() {
                 next.await;
             }
         }
+
         Ok(())
     }
 
@@ -320,11 +332,13 @@ async fn read(
             }
             Err(_) => break reader.abandon(silent(idle), &mut parts),
         };
+
         if let Some(outcome) = reader.push(&frame.into_data().unwrap_or_default(), &mut parts) {
             break outcome;
         }
         let _until_the_writer_fails = unsent.send(std::mem::take(&mut parts)).await;
     };
+
     let _until_the_writer_fails = unsent.send(parts).await;
     // A server may still be storing its result, and would take a closed connection for a stop.
     if !matches!(outcome, Outcome::Failed(_)) {
@@ -332,15 +346,18 @@ async fn read(
             while let Some(Ok(_)) = response.frame().await {}
         }));
     }
+
     outcome
 }
 
 impl Drop for Attempt {
-    /// An A2A task outlives its request. It is cancelled if Muster's has ended, and left to the next attempt otherwise.
+    /// An A2A task outlives its request. It is cancelled if Muster's has ended, and left to the
+    /// next attempt otherwise.
     fn drop(&mut self) {
         let Some(remote) = self.remote_task.take() else {
             return;
         };
+
         let relay = self.relay.clone();
         let claim = self.claim.clone();
         let headers = self.headers(false);
@@ -357,6 +374,7 @@ impl Drop for Attempt {
                     .post(url.clone(), &headers, &cancellation(&remote, interface))
                     .await
             };
+
             let why = posting.await.err()?.message;
             output::note(&output::printable(&format!(
                 "the server's task {remote} was not cancelled: {why}"

@@ -1,5 +1,5 @@
-//! `muster connect`, the relay: a worker that passes its tasks to an agent's server. It runs beside that server, so nodes
-//! never call an address that a user has chosen.
+//! `muster connect`, the relay: a worker that passes its tasks to an agent's server. It runs beside
+//! that server, so nodes never call an address that a user has chosen.
 //!
 //! # Layout
 //! * `attempt`: one claim; `server`: the requests to the agent's server
@@ -147,6 +147,7 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         url,
         ca,
     } = arguments;
+
     let headers = headers
         .iter()
         .filter(|text| !text.is_empty())
@@ -165,6 +166,7 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         end_user_fields: end_user_fields
             .map(|names| names.iter().map(|name| name.trim().to_owned()).collect()),
     });
+
     let mut worker = Worker::new(
         &url.unwrap_or_else(settings::url),
         &settings::key("MUSTER_KEY")?,
@@ -177,6 +179,7 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         )
         .into());
     }
+
     let served = if capability.is_empty() {
         own
     } else {
@@ -189,6 +192,7 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
                 .into(),
         );
     }
+
     for capability in served {
         let relay = relay.clone();
         worker = worker.task_with(
@@ -197,5 +201,6 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
             move |task| Box::pin(attempt::run(relay.clone(), task.into())),
         );
     }
+
     Ok(worker.run().await?)
 }

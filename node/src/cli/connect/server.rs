@@ -40,7 +40,8 @@ impl Server {
         }
     }
 
-    /// Another path of the same server. Its headers go nowhere else, whatever a card or a redirect says.
+    /// Another path of the same server. Its headers go nowhere else, whatever a card or a redirect
+    /// says.
     fn at(&self, path: &str) -> Uri {
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = self
@@ -73,6 +74,7 @@ impl Server {
                     .and_then(|url| url.parse::<Uri>().ok());
                 return Ok((self.at(named.as_ref().map_or(base, Uri::path)), interface));
             }
+
             Ok((
                 self.url.clone(),
                 self.card(CARD_PATH)
@@ -120,6 +122,7 @@ impl Server {
         let mut response = self
             .send_once(method.clone(), url, headers, body.clone())
             .await?;
+
         // Frameworks add or remove a trailing slash in this way.
         if matches!(response.status().as_u16(), 307 | 308)
             && let Some(Ok(moved)) = response
@@ -134,10 +137,12 @@ impl Server {
                 .send_once(method, self.at(moved.path()), headers, body)
                 .await?;
         }
+
         let (head, body) = response.into_parts();
         if head.status.is_success() {
             return Ok(body);
         }
+
         let body = document(body).await.unwrap_or_default();
         let error = serde_json::from_slice::<Object>(&body)
             .unwrap_or_default()
@@ -150,6 +155,7 @@ impl Server {
             &error,
             should_retry,
         );
+
         let retry_in_ms =
             retry_after(&head.headers).map(|delay| delay.min(RETRY_AFTER_MAX).as_millis() as u64);
         Err(Failure {
@@ -158,7 +164,8 @@ impl Server {
         })
     }
 
-    /// The start of an error's body. Servers and proxies repeat the request there, and the task's client reads this.
+    /// The start of an error's body. Servers and proxies repeat the request there, and the task's
+    /// client reads this.
     fn explanation(&self, body: &[u8]) -> String {
         let given = self
             .headers
@@ -167,9 +174,11 @@ impl Server {
             .chain(self.url.query());
         let secrets = given.flat_map(|text| text.split([' ', '&', '=', ';']));
         let mut text = String::from_utf8_lossy(body).into_owned();
+
         for secret in secrets.filter(|word| word.len() >= SECRET_BYTES_MIN) {
             text = text.replace(secret, "…");
         }
+
         let start: String = text.chars().take(EXPLANATION_CHARS_MAX).collect();
         format!("{start}{}", self.connector.route(&self.url))
             .trim()
@@ -207,7 +216,8 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// The delay that a server asks for. A date is compared with the server's own `Date`, because the clocks may differ.
+/// The delay that a server asks for. A date is compared with the server's own `Date`, because the
+/// clocks may differ.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let delay = |name: &str, units_per_second: f64| {
         Duration::try_from_secs_f64(
@@ -215,6 +225,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
         )
         .ok()
     };
+
     let date = |name: &str| httpdate::parse_http_date(header_text(headers, name)?).ok();
     delay("retry-after-ms", 1_000.0)
         .or_else(|| delay("retry-after", 1.0))

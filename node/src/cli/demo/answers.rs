@@ -1,4 +1,5 @@
-//! Gets the answers to the demo's questions from a terminal or a pipe, or decides them when nobody answers.
+//! Gets the answers to the demo's questions from a terminal or a pipe, or decides them when nobody
+//! answers.
 
 use std::io::IsTerminal;
 use std::sync::LazyLock;
@@ -36,7 +37,8 @@ impl Answers {
         }
     }
 
-    /// Returns `None` if the terminal's input has ended. The user can then still answer in the console.
+    /// Returns `None` if the terminal's input has ended. The user can then still answer in the
+    /// console.
     pub async fn ask(self, question: &Value) -> Option<Value> {
         let prompt = format!("     {} [y/n] ", text(&question["prompt"]));
         match self {
@@ -50,6 +52,7 @@ impl Answers {
                 )),
             },
         }
+
         Some(true.into())
     }
 

@@ -46,6 +46,7 @@ impl Agent for Board {
             }
             _ => return Err(Error::no_such_method(method)),
         }
+
         Ok(Value::Null)
     }
 }

@@ -1,4 +1,5 @@
-//! `muster demo --fleet`: a small fleet streams over three protocols while a hirer watches, and commands to try follow.
+//! `muster demo --fleet`: a small fleet streams over three protocols while a hirer watches, and
+//! commands to try follow.
 
 use http::Method;
 use muster_agents::http_client::HttpClient;
@@ -33,6 +34,7 @@ pub async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunErro
             "\nConsole: {}\nSign in with the operator token: {operator}",
             node.console_url()
         ));
+
         say(&format!(
             "To monitor the node in a terminal, run: muster top --url {} --token {operator}",
             node.url
@@ -40,6 +42,7 @@ pub async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunErro
         say(&format!("\n{STAYS}"));
         std::future::pending::<()>().await;
     }
+
     drop((fleet, board));
     Ok(())
 }
@@ -73,6 +76,7 @@ async fn story(
             &format!("agent:{id}"),
         )
         .await?;
+
         fleet.push(Agent {
             id,
             key,
@@ -126,6 +130,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
     let Some(entries) = state.as_object() else {
         return Err("the demo expected the `presence_state` event to contain a JSON object".into());
     };
+
     for entry in entries.values() {
         let meta = &entry["metas"][0];
         let can: Vec<&str> = meta["capabilities"]
@@ -134,6 +139,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
             .flatten()
             .filter_map(Value::as_str)
             .collect();
+
         say(&format!(
             "  {:<14} can {:<14} asks {}  reputation {}",
             meta["name"].as_str().unwrap_or_default(),
@@ -142,6 +148,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
             meta["reputation"],
         ));
     }
+
     Ok(())
 }
 
@@ -183,10 +190,12 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
                 }
             }
         }
+
         // Only the demo itself waits for this.
         let _told = printed.send(seqs).await;
         Ok(())
     });
+
     let rest = hirer.with_token(&poet.key);
     for (path, content) in ANSWER {
         let seq = match path {
@@ -206,14 +215,17 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
             }
             _ => emit_by_mcp(&rest, task, content).await?,
         };
+
         if !seq.is_u64() {
             return Err(format!(
                 "the demo expected a sequence number from {path}, but received {seq}"
             )
             .into());
         }
+
         tokio::time::sleep(std::time::Duration::from_millis(60)).await;
     }
+
     let done = json!({ "output": { "lines": 3 } });
     rest.send(
         Method::PUT,
@@ -221,6 +233,7 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
         Some(&done),
     )
     .await?;
+
     watching.await??;
     let seqs: Vec<u64> = counted.recv().await.unwrap_or_default();
     let expected: Vec<u64> = (1..=ANSWER.len() as u64).collect();
@@ -230,6 +243,7 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
         )
         .into());
     }
+
     say(&format!(
         "All {} chunks arrived in order, with the sequence numbers 1 to {}.",
         seqs.len(),
@@ -255,6 +269,7 @@ async fn emit_by_mcp(client: &HttpClient, task: &str, content: &str) -> Result<V
             },
         },
     });
+
     let headers = [
         ("accept", "application/json, text/event-stream"),
         ("mcp-protocol-version", VERSION),

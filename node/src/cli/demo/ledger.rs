@@ -1,4 +1,5 @@
-//! Reads the node's ledger at the end of the demo, and checks that the money moved as the demo says.
+//! Reads the node's ledger at the end of the demo, and checks that the money moved as the demo
+//! says.
 
 use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;
@@ -31,6 +32,7 @@ pub async fn verified_transfers(
         )
         .into());
     }
+
     Ok(found)
 }
 
@@ -39,6 +41,7 @@ fn transfer(entry: &Value) -> String {
     let Some([first, second]) = entry["postings"].as_array().map(Vec::as_slice) else {
         return entry.to_string();
     };
+
     let (from, to) = if text(&first["delta"]).starts_with('-') {
         (first, second)
     } else {

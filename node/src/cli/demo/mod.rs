@@ -1,5 +1,5 @@
-//! `muster demo`: starts a node in a fresh folder and tells one of two stories on it. Everything goes over real sockets,
-//! as for any client.
+//! `muster demo`: starts a node in a fresh folder and tells one of two stories on it. Everything
+//! goes over real sockets, as for any client.
 
 mod answers;
 mod board;
@@ -72,6 +72,7 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
     if let Some(name) = &arguments.worker {
         return Box::pin(worker::run(name)).await;
     }
+
     let environment = system_clock::environment();
     let suffix = hex(&environment.random::<6>());
     let folder = std::env::temp_dir().join(format!("muster-demo-{suffix}"));
@@ -86,6 +87,7 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
             ));
             return fleet::tell(&node, &operator, arguments.exit).await;
         }
+
         say(&format!(
             "Console: {}\n",
             node.console_link(
@@ -95,6 +97,7 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
         let admin = HttpClient::new(&node.url, Some(operator.clone()), RootCertStore::empty());
         story::tell(&admin, &operator, arguments.exit).await
     };
+
     let ended = tokio::select! {
         ended = Box::pin(story) => ended,
         () = cli::asked_to_stop() => Ok(()),
@@ -148,6 +151,7 @@ async fn new_user(admin: &HttpClient, name: &str) -> Result<(String, String), Ru
             .await?,
         "/id",
     )?;
+
     let issued = admin
         .send(
             Method::POST,
@@ -173,6 +177,7 @@ async fn register(
         "pricing_model": "fixed",
         "base_price": "0.25",
     });
+
     let path = if owned {
         "/api/v1/agents"
     } else {

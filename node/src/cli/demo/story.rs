@@ -1,5 +1,6 @@
-//! The default demo: one agent discovers and hires another, the hired worker is killed, a second worker finishes, the
-//! user approves, and the price is paid once. Each printed line reports something that the node has sent.
+//! The default demo: one agent discovers and hires another, the hired worker is killed, a second
+//! worker finishes, the user approves, and the price is paid once. Each printed line reports
+//! something that the node has sent.
 
 use std::time::Duration;
 
@@ -93,7 +94,8 @@ impl Seen {
     }
 }
 
-/// Runs the demo. In a terminal, it then keeps the workers running and never returns, unless `exit` is set.
+/// Runs the demo. In a terminal, it then keeps the workers running and never returns, unless `exit`
+/// is set.
 pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), RunError> {
     let publisher = admin.with_token(&new_user(admin, "Publisher").await?.1);
     let studio = admin.with_token(&new_user(admin, "Studio").await?.1);
@@ -164,7 +166,8 @@ impl Narrator {
                 Ok(None) => break,
                 // A rejection fails the task, but it is an expected ending of the demo.
                 Err(_) if self.seen.was_rejected => break,
-                // The user may have cancelled the task in the console, and still wants to look around.
+                // The user may have cancelled the task in the console, and still wants to look
+                // around.
                 Err(error) if self.answers == Answers::Terminal => {
                     say(&format!("\nThe task ended early: {error}"));
                     return Ok(());
@@ -172,6 +175,7 @@ impl Narrator {
                 Err(error) => return Err(error.into()),
             }
         }
+
         Box::pin(self.conclude(admin)).await
     }
 
@@ -220,6 +224,7 @@ impl Narrator {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -233,6 +238,7 @@ impl Narrator {
         {
             say_token(INDENT);
         }
+
         say_token(&piece);
         self.seen
             .pieces
@@ -246,6 +252,7 @@ impl Narrator {
                 "\n5. The demo kills worker A in the middle of a sentence (kill -9 {pid})."
             ));
         }
+
         Ok(())
     }
 
@@ -260,6 +267,7 @@ impl Narrator {
             )
             .into());
         }
+
         self.seen.was_taken_over = true;
         say("6. Worker B takes over, and repeats only the unfinished sentence:");
         Ok(())
@@ -273,6 +281,7 @@ impl Narrator {
             )
             .into());
         }
+
         let (payee, ending) = if self.seen.was_rejected {
             (
                 "Planner",
@@ -284,6 +293,7 @@ impl Narrator {
                 "8. The task is complete. The ledger shows that the Writer was paid once:",
             )
         };
+
         let transfers = Box::pin(ledger::verified_transfers(
             admin,
             &self.seen.hired_task,
@@ -291,10 +301,12 @@ impl Narrator {
             payee,
         ))
         .await?;
+
         say(ending);
         for transfer in transfers {
             say(&format!("{INDENT}{transfer}"));
         }
+
         let planner = Box::pin(self.planner.client.balance()).await?.available;
         let writer = Box::pin(self.writer.client.balance()).await?.available;
         say(&format!(

@@ -20,7 +20,8 @@ pub const ARTICLE: [&str; 2] = [
     "The Moon's gravity stretches the oceans into two bulges.\n",
     "The Earth turns through both, so most coasts get two high tides a day.\n",
 ];
-/// Worker A stops after this word of the second sentence, so it cannot finish before a slow machine kills it.
+/// Worker A stops after this word of the second sentence, so it cannot finish before a slow machine
+/// kills it.
 pub const LAST_WORD_OF_A: &str = "most ";
 const OFFER: &str = "2";
 const WORD_EVERY: Duration = Duration::from_millis(110);
@@ -36,6 +37,7 @@ impl Process {
             .env("MUSTER_URL", url)
             .env("MUSTER_KEY", key)
             .env("MUSTER_SIGNING_KEY", signing_key);
+
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -66,13 +68,15 @@ pub async fn run(name: &str) -> Result<(), RunError> {
         let terms = HandlerOptions::slots(4).price("4").floor("2.50");
         worker.task_with(WRITE, terms, move |task| Box::pin(write(task, stalls)))
     };
+
     tokio::select! {
         served = Box::pin(worker.serve(std::future::pending())) => Ok(served?),
         _ = closed => Ok(()),
     }
 }
 
-/// Finds a writer, negotiates a price and hires the writer. The data parts report this progress to the client.
+/// Finds a writer, negotiates a price and hires the writer. The data parts report this progress to
+/// the client.
 async fn plan(task: Task) -> muster_agents::Result<Value> {
     let writers = task.discover(WRITE).online().await?;
     let Some(writer) = writers.first() else {
@@ -80,6 +84,7 @@ async fn plan(task: Task) -> muster_agents::Result<Value> {
             "the demo cannot hire its Writer agent, because that agent is not online",
         ));
     };
+
     task.part(json!({ "type": "data", "name": "discovered", "data": { "name": writer.name } }))
         .await?;
     let deal = task.negotiate(writer, OFFER).limit("3").await?;
@@ -99,6 +104,7 @@ async fn write(task: Task, stalls: bool) -> muster_agents::Result {
         stream_words(&task, ARTICLE[1], stalls).await
     })
     .await?;
+
     let prompt = format!(
         "Accept the article and pay {} USD?",
         task.price().unwrap_or("0")

@@ -19,6 +19,7 @@ pub(super) fn check_settings(config: &Config, report: &mut Report) {
             "Add the load balancer's network to http.trusted_proxies.",
         );
     }
+
     if config.cluster.is_clustered() && config.drain.unready_ms == 0 {
         report.warn(
             CHECK,
@@ -42,6 +43,7 @@ pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
             answered.ms_since(asked)
         ),
     );
+
     // `/v1` upgrades before it checks credentials, so the probe needs none.
     match client.websocket("/v1", None).await {
         Ok(_socket) => report.ok(CHECK, "WebSocket upgrades succeed"),
@@ -51,6 +53,7 @@ pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
             "Configure the load balancer to forward the Upgrade and Connection headers over HTTP/1.1.",
         ),
     }
+
     if matches!(
         client.send_with(Method::GET, "/metrics", &[], None).await,
         Ok((200, _))
@@ -61,6 +64,7 @@ pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
             "If this address is public, set http.metrics_listen or block /metrics at the load balancer.",
         );
     }
+
     if let Some(theirs) = output::timestamp(&ready["meta"]["timestamp"]) {
         // Any time between request and response agrees with this clock.
         report.compare_clock("the node", theirs.max(asked).min(answered).ms_since(theirs));

@@ -1,4 +1,5 @@
-//! Checks the HTTP and cluster certificates: matching key, validity period and, in a cluster, the CA's signature.
+//! Checks the HTTP and cluster certificates: matching key, validity period and, in a cluster, the
+//! CA's signature.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub(super) fn check(config: &Config, report: &mut Report) {
     if http.tls_certificate.is_none() && cluster.certificate.is_none() {
         return report.skip(CHECK, "TLS is not configured");
     }
+
     let pairs = [
         (
             &http.tls_certificate,
@@ -40,10 +42,12 @@ pub(super) fn check(config: &Config, report: &mut Report) {
              cluster's CA.",
         ),
     ];
+
     for (certificate, key, ca, advice) in pairs {
         let (Some(certificate), Some(key)) = (certificate, key) else {
             continue;
         };
+
         let name = certificate.display();
         match remaining_ms(certificate, key, ca) {
             Ok(ms @ ..0) => report.fail(
@@ -76,6 +80,7 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
             key.display()
         )
     })?;
+
     let leaf = ParsedCertificate::try_from(pair.end_entity_cert()?)?;
     let roots = ca.map_or_else(|| Ok(RootCertStore::empty()), trusted)?;
     let verify_at = |ms: u64| {
@@ -83,6 +88,7 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
         let algorithms = provider.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &pair.cert[1..], time, algorithms)
     };
+
     // rustls exposes the expiry date only in this error, and checks dates before the issuer.
     let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify_at(u64::MAX)
@@ -91,6 +97,7 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
             format!("cannot read the start and expiry dates of the certificate {name}").into(),
         );
     };
+
     let now = system_clock::own_time();
     let remaining_ms = i64::try_from(not_after.as_secs())? * 1_000 - now.unix_ms();
     match verify_at(now.unix_ms_unsigned()) {

@@ -1,5 +1,5 @@
-//! `muster doctor`: checks this machine and a configuration. It leaves nothing changed, and contacts only the configured
-//! database and bucket, and the address given with `--url`.
+//! `muster doctor`: checks this machine and a configuration. It leaves nothing changed, and
+//! contacts only the configured database and bucket, and the address given with `--url`.
 
 mod balancer;
 mod certificates;
@@ -106,6 +106,7 @@ impl Report {
             );
             return print(&output::json_array(rows.collect()));
         }
+
         for Finding {
             check,
             status,
@@ -135,10 +136,12 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
                 ),
                 Err(error) => report.fail("configuration", error, advice),
             }
+
             variables(&mut report);
             for warning in config.retention_warnings() {
                 report.warn("retention", warning, config::RETENTION_ADVICE);
             }
+
             registration(&config, &mut report);
             descriptors(&config, &mut report);
             io_uring(&config, &mut report);
@@ -149,6 +152,7 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
         }
         Err(error) => report.fail("configuration", error, advice),
     }
+
     match arguments.url.as_deref().and_then(config::given) {
         Some(url) => {
             let client = Server {
@@ -164,6 +168,7 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
             "pass --url to probe the address that clients use",
         ),
     }
+
     clock(&mut report);
     report.print(arguments.json);
     match report
@@ -226,6 +231,7 @@ fn descriptors(config: &Config, report: &mut Report) {
     if limit >= needed {
         return report.ok("descriptors", detail);
     }
+
     let advice = format!(
         "The node will accept only {} connections. Raise the hard limit to {needed} (ulimit -Hn, \
          LimitNOFILE=), or lower limits.connections_max.",

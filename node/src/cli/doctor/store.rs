@@ -33,6 +33,7 @@ pub(super) async fn check(config: &Config, report: &mut Report) {
     let Some(settings) = config.store.postgres() else {
         return embedded(&config.store.data_dir, report);
     };
+
     let inspecting = postgres::inspect::inspect(&settings, &config.limits, system_clock::own_time);
     let advice = "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
     match tokio::time::timeout(TIMEOUT, Box::pin(inspecting)).await {
@@ -68,6 +69,7 @@ async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
             "the check for damaged rows was stopped, because it took more than a minute",
         ),
     }
+
     if let Some(damage) = describe(&found) {
         report.fail(CHECK, format!("the store has {damage}"), DAMAGE_ADVICE);
     }
@@ -83,6 +85,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         CHECK,
         format!("PostgreSQL {} is reachable and {tables}", server.version),
     );
+
     if server.encoding != "UTF8" {
         report.fail(
             CHECK,
@@ -93,6 +96,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
             "Create the database with ENCODING 'UTF8'.",
         );
     }
+
     if server.is_read_only {
         report.fail(
             CHECK,
@@ -100,6 +104,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
             "Point store.url at the primary.",
         );
     }
+
     if !server.may_create_tables {
         let status = if server.needs_migration {
             "fail"
@@ -115,6 +120,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
             Some(advice),
         );
     }
+
     if !server.fsync {
         report.warn(
             CHECK,
@@ -122,6 +128,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
             "Set fsync = on in PostgreSQL.",
         );
     }
+
     let used = postgres::connections_used(server.connections_max, limits);
     if used < limits.store_connections_max {
         let found = format!(
@@ -134,6 +141,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
             "Raise the CONNECTION LIMIT or max_connections, or lower limits.store_connections_max.",
         );
     }
+
     if !server.foreign_roles.is_empty() {
         let found = format!(
             "Muster's tables contain secrets and are accessible to {}",
@@ -146,6 +154,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
              to store.trusted_roles.",
         );
     }
+
     if server.was_copied {
         let advice = format!(
             "Use the copy. To keep using this store instead, run {}.",
@@ -153,6 +162,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         );
         report.warn(CHECK, WAS_COPIED, &advice);
     }
+
     report.compare_clock("PostgreSQL", server.clock_ahead_ms);
 }
 
@@ -164,12 +174,14 @@ fn embedded(folder: &Path, report: &mut Report) {
     if let Err(error) = check_name(folder) {
         return report.fail(CHECK, problem(error), advice);
     }
+
     let existing = match file.metadata() {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return report.fail(CHECK, format!("{name}: {error}"), advice);
         }
         found => found.ok(),
     };
+
     let parent = folder
         .ancestors()
         .chain([Path::new(".")])
@@ -177,10 +189,12 @@ fn embedded(folder: &Path, report: &mut Report) {
     if !parent.iter().chain(&existing).all(is_writable) {
         return report.fail(CHECK, format!("{name} cannot be written"), advice);
     }
+
     room(folder, report);
     let Some(existing) = existing.filter(|file| file.len() > 0) else {
         return report.ok(CHECK, format!("the first start will create {name}"));
     };
+
     let read_pages = existing.len() <= READ_BYTES_MAX;
     let found = sqlite::inspect::inspect(&file, read_pages)
         .and_then(|()| sqlite::inspect::damage(&file, read_pages));
@@ -198,6 +212,7 @@ fn embedded(folder: &Path, report: &mut Report) {
              store is damaged, use `muster restore`.",
         ),
     }
+
     let mark = folder.join(COPIED);
     if mark.exists() {
         let advice = format!(
@@ -206,6 +221,7 @@ fn embedded(folder: &Path, report: &mut Report) {
         );
         report.warn(CHECK, WAS_COPIED, &advice);
     }
+
     if existing.mode() & 0o077 != 0 {
         report.warn(
             CHECK,
@@ -223,12 +239,14 @@ fn room(folder: &Path, report: &mut Report) {
     let Some(volume) = volume.filter(|volume| volume.f_blocks > 0) else {
         return;
     };
+
     let free = volume.f_bavail.saturating_mul(volume.f_frsize);
     let found = format!(
         "the volume of {} has {} MiB free",
         folder.display(),
         free >> 20
     );
+
     let advice = "Free some disk space, or enlarge the volume. A node rejects all writes while the volume is full.";
     match free {
         ..FREE_BYTES_MIN => report.fail(CHECK, found, advice),

@@ -1,10 +1,12 @@
-//! Changes one variable in the text of a `.env` file, where it stands, so that the lines that refer to it still work.
+//! Changes one variable in the text of a `.env` file, where it stands, so that the lines that refer
+//! to it still work.
 
 use std::ops::Range;
 
 use muster_agents::settings::value_in;
 
-/// A line, or all lines of a quoted value, cut around the value. A line that assigns nothing has no name.
+/// A line, or all lines of a quoted value, cut around the value. A line that assigns nothing has no
+/// name.
 #[derive(Default)]
 struct Entry<'a> {
     name: &'a [u8],
@@ -22,6 +24,7 @@ impl<'a> Entry<'a> {
                 ..Self::default()
             };
         };
+
         let value = value_range(&content[start..]);
         let (before, rest) = content.split_at(start + value.start);
         let (value, rest) = rest.split_at(value.len());
@@ -75,7 +78,8 @@ fn assigned_name(line: &[u8]) -> Option<(&[u8], usize)> {
     is_name.then_some((name, equals + 1))
 }
 
-/// Where the value is in the text after an `=`, without its quotes and without a comment or command that follows.
+/// Where the value is in the text after an `=`, without its quotes and without a comment or command
+/// that follows.
 fn value_range(text: &[u8]) -> Range<usize> {
     let start = text
         .iter()
@@ -84,6 +88,7 @@ fn value_range(text: &[u8]) -> Range<usize> {
     if let Some(length) = quoted_length(&text[start..]) {
         return start + 1..start + 1 + length;
     }
+
     let line = first_line(&text[start..]).trim_ascii_end();
     let word_length = line
         .iter()
@@ -93,8 +98,10 @@ fn value_range(text: &[u8]) -> Range<usize> {
     if word.is_empty() || start > 0 && word.starts_with(b"#") {
         return 0..0;
     }
+
     let is_followed =
         matches!(rest.trim_ascii(), [b'#' | b';', ..]) || assigned_name(rest).is_some();
+
     // In `$(…)` the words that follow belong to the value.
     let length = if is_followed && !word.contains(&b'(') {
         word.len()
@@ -104,17 +111,20 @@ fn value_range(text: &[u8]) -> Range<usize> {
     start..start + length
 }
 
-/// The length of what is between the quotes, if the text begins with a value that is quoted as a whole.
+/// The length of what is between the quotes, if the text begins with a value that is quoted as a
+/// whole.
 fn quoted_length(text: &[u8]) -> Option<usize> {
     let (&quote, inside) = text.split_first()?;
     if quote != b'"' && quote != b'\'' {
         return None;
     }
+
     let mut length = 0_usize;
     while *inside.get(length)? != quote {
         let is_escape = quote == b'"' && inside[length] == b'\\';
         length += if is_escape { 2 } else { 1 };
     }
+
     let is_whole = inside
         .get(length + 1)
         .is_none_or(|next| b" \t\r\n#;".contains(next));
@@ -127,6 +137,7 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
     if has_value(content) {
         return content.to_vec();
     }
+
     let is_crlf = lines(content)
         .rfind(|line| line.ends_with(b"\n"))
         .is_some_and(|line| line.ends_with(b"\r\n"));
@@ -136,6 +147,7 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
             text.extend(line_end.bytes());
         }
     };
+
     let assignment = format!("{name}={value}{line_end}");
     let entries = entries(content);
     let mut is_missing = entries.iter().all(|entry| entry.name != name.as_bytes());
@@ -145,11 +157,13 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
             new.extend(assignment.bytes());
             is_missing = false;
         }
+
         let old = entry.with_value(entry.value);
         if entry.name != name.as_bytes() {
             new.extend(old);
             continue;
         }
+
         if !entry.value.is_empty() && entry.value != value.as_bytes() {
             for line in lines(&old) {
                 new.extend_from_slice(b"# ");
@@ -157,9 +171,12 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
             }
             end_line(&mut new);
         }
+
         new.extend(entry.with_value(value.as_bytes()));
     }
-    // The libraries read less than a shell does: they take the last line that looks like an assignment, up to a blank.
+
+    // The libraries read less than a shell does: they take the last line that looks like an
+    // assignment, up to a blank.
     if !has_value(&new) {
         end_line(&mut new);
         new.extend(assignment.bytes());

@@ -82,8 +82,8 @@ impl Transport for Io {
     }
 }
 
-/// The session is driven here rather than by a stream type, so that any task can write a frame, as on a plain
-/// connection.
+/// The session is driven here rather than by a stream type, so that any task can write a frame, as
+/// on a plain connection.
 struct Tls {
     session: Mutex<ServerConnection>,
     /// Whether the session holds bytes that the kernel did not take.
@@ -110,9 +110,11 @@ impl Tls {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 done => return done,
             }
+
             if session.read_tls(&mut tcp)? == 0 {
                 return Ok(0);
             }
+
             session
                 .process_new_packets()
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
@@ -165,6 +167,7 @@ mod tests {
             .with_no_client_auth()
             .with_single_cert(vec![cert.der().clone()], key)
             .unwrap();
+
         let mut roots = rustls::RootCertStore::empty();
         roots.add(cert.der().clone()).unwrap();
         let client = rustls::ClientConfig::builder_with_provider(provider)
@@ -172,6 +175,7 @@ mod tests {
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = tokio::net::TcpStream::connect(listener.local_addr().unwrap())
             .await
@@ -185,17 +189,21 @@ mod tests {
         let (tcp, session) = accepted.unwrap().into_inner();
         let tls = Io::new(tcp.into_std().unwrap(), Some(session));
         assert!(!tls.holds_back());
+
         let mut written = 0;
         while !tls.holds_back() {
             written += tls.try_write(&[IoSlice::new(&[7; 5_000])]).unwrap();
         }
+
         let reading = tokio::spawn(async move {
             let mut read = vec![0; written];
             peer.read_exact(&mut read).await.map(|count| (count, peer))
         });
+
         while !tls.flush().unwrap() {
             tokio::task::yield_now().await;
         }
+
         assert!(!tls.holds_back());
         assert_eq!(reading.await.unwrap().unwrap().0, written);
     }

@@ -1,5 +1,5 @@
-//! Reserves memory for a large incoming message, from its tenant's share. Until there is room the rest of the message
-//! stays in the kernel.
+//! Reserves memory for a large incoming message, from its tenant's share. Until there is room the
+//! rest of the message stays in the kernel.
 
 use std::task::{Context, Poll, ready};
 

@@ -1,5 +1,5 @@
-//! One WebSocket connection, which reads and writes all it can whenever its event loop polls it. An idle connection
-//! holds no buffer, which keeps it cheap.
+//! One WebSocket connection, which reads and writes all it can whenever its event loop polls it. An
+//! idle connection holds no buffer, which keeps it cheap.
 
 pub mod io;
 mod memory;
@@ -54,7 +54,8 @@ pub struct Connection<S: SocketHandler> {
     reservation: Option<Box<Reservation>>,
     /// Whether `pending` may hold complete messages, deferred until earlier ones are handled.
     held_up: bool,
-    /// Whether reading is paused by backpressure: too many messages in flight, or too much queued output.
+    /// Whether reading is paused by backpressure: too many messages in flight, or too much queued
+    /// output.
     choked: bool,
     phase: Phase,
     /// Whether the write side is shut down.
@@ -67,7 +68,8 @@ pub struct Connection<S: SocketHandler> {
     id: RequestId,
 }
 
-/// The input that the kernel has for this connection. Remembered here, because the kernel reports only changes.
+/// The input that the kernel has for this connection. Remembered here, because the kernel reports
+/// only changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Input {
     Nothing,
@@ -121,6 +123,7 @@ impl<S: SocketHandler> Driven for Connection<S> {
                 }
             }
         }
+
         // Batch the replies to this read, and those of the streams that it feeds, into one write.
         self.socket.sink().cork();
         let over = inline::scope(|| self.read(context)).is_ready();
@@ -129,6 +132,7 @@ impl<S: SocketHandler> Driven for Connection<S> {
         if writes && self.write().is_ready() || over {
             return Poll::Ready(());
         }
+
         if self.choked && self.socket.may_read() {
             // The replies that paused reading have been flushed, so resume.
             context.waker().wake_by_ref();
@@ -136,6 +140,7 @@ impl<S: SocketHandler> Driven for Connection<S> {
         if self.linger.is_none() && self.socket.sink().is_closed() {
             self.linger = Some(Box::pin(tokio::time::sleep(LINGER)));
         }
+
         if let Some(linger) = &mut self.linger {
             ready!(linger.as_mut().poll(context));
             return Poll::Ready(());
@@ -145,8 +150,8 @@ impl<S: SocketHandler> Driven for Connection<S> {
 }
 
 impl<S: SocketHandler> Connection<S> {
-    /// `early` holds bytes that arrived right after the handshake. The guards in `peer` are held until the connection
-    /// closes.
+    /// `early` holds bytes that arrived right after the handshake. The guards in `peer` are held
+    /// until the connection closes.
     #[must_use]
     pub fn new(
         socket: Arc<S>,
@@ -155,12 +160,14 @@ impl<S: SocketHandler> Connection<S> {
         peer: (Place, Arc<OpenConnection>),
         from: IpAddr,
     ) -> Self {
-        // The kernel reports what it holds once the loop watches the socket, but a TLS session may hold more.
+        // The kernel reports what it holds once the loop watches the socket, but a TLS session may
+        // hold more.
         let input = if wire.transport().is_encrypted() {
             Input::Bytes
         } else {
             Input::Nothing
         };
+
         let mut connection = Self {
             socket,
             wire,
@@ -221,15 +228,18 @@ impl<S: SocketHandler> Connection<S> {
             if self.phase == Phase::PeerClosed {
                 return Poll::Pending;
             }
+
             if self.phase == Phase::Open && !self.socket.may_read() {
                 self.choked = true;
                 // Woken when an in-flight message completes or the peer drains its queue.
                 return Poll::Pending;
             }
+
             if self.held_up {
                 self.take(&mut []);
                 continue;
             }
+
             if self.phase == Phase::Open
                 && self
                     .reservation
@@ -238,9 +248,11 @@ impl<S: SocketHandler> Connection<S> {
             {
                 return Poll::Pending;
             }
+
             if self.input == Input::Nothing {
                 return Poll::Pending;
             }
+
             match READ_BUFFER.with_borrow_mut(|buffer| self.read_once(buffer)) {
                 Ok(0) => return Poll::Ready(()),
                 Ok(_) => {}
@@ -250,6 +262,7 @@ impl<S: SocketHandler> Connection<S> {
                 Err(_) => return Poll::Ready(()),
             }
         }
+
         if self.held_up || self.input != Input::Nothing {
             context.waker().wake_by_ref();
         }
@@ -258,7 +271,8 @@ impl<S: SocketHandler> Connection<S> {
 
     fn read_once(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.io().try_read(buffer)?;
-        // A short read has taken all there is, which saves asking again. TLS returns a record at a time.
+        // A short read has taken all there is, which saves asking again. TLS returns a record at a
+        // time.
         if count < buffer.len() && self.input == Input::Bytes && !self.io().is_encrypted() {
             self.input = Input::Nothing;
         }
@@ -281,6 +295,7 @@ impl<S: SocketHandler> Connection<S> {
             pending.drain(..taken);
             self.pending = pending;
         }
+
         if self.pending.is_empty() {
             // An idle connection holds no buffer.
             self.pending = Vec::new();
@@ -297,11 +312,13 @@ impl<S: SocketHandler> Connection<S> {
             if self.phase != Phase::Open {
                 return bytes.len();
             }
+
             // Checked per message, because a single read may exceed the backpressure limits.
             if !self.socket.may_read() {
                 self.held_up = true;
                 return at;
             }
+
             let held_bytes = self.decoder.held_bytes();
             let decoded = match self.decoder.decode(&mut bytes[at..], limits) {
                 Ok(decoded) => decoded,
@@ -324,6 +341,7 @@ impl<S: SocketHandler> Connection<S> {
                             limits.message_bytes_max
                         });
                     }
+
                     return at;
                 }
                 Decoded::Fragment { consumed } => {
@@ -359,6 +377,7 @@ impl<S: SocketHandler> Connection<S> {
                     }),
                 ),
             };
+
             if let Err(problem) = taken {
                 self.close(CloseCode::Undecodable, problem);
                 return bytes.len();

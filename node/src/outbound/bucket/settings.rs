@@ -74,11 +74,13 @@ fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builde
             builder = builder.with_config(key, value);
         }
     }
+
     let Some(source) = CREDENTIAL_SOURCES
         .into_iter()
         .find(|source| get(source[0].0).is_some())
     else {
-        // The client falls back to the instance's role. That is opt-in, so that a forgotten key is reported at startup.
+        // The client falls back to the instance's role. That is opt-in, so that a forgotten key is
+        // reported at startup.
         let uses_instance_role = get("AWS_EC2_METADATA_DISABLED")
             .is_some_and(|value| value.eq_ignore_ascii_case("false"));
         return if uses_instance_role {
@@ -87,6 +89,7 @@ fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builde
             Err(ConfigError(NO_CREDENTIALS.into()))
         };
     };
+
     for &(name, key) in source {
         let missing = || {
             ConfigError(format!(
@@ -96,6 +99,7 @@ fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builde
         };
         builder = builder.with_config(key, get(name).ok_or_else(missing)?);
     }
+
     Ok(builder)
 }
 
@@ -106,6 +110,7 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Envir
         .clone()
         .or_else(|| get("AWS_ENDPOINT_URL_S3"))
         .or_else(|| get("AWS_ENDPOINT_URL"));
+
     // Amazon's certificate does not cover a name with dots.
     let is_virtual_hosted = files
         .virtual_hosted
@@ -119,12 +124,13 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Envir
     }
 }
 
-/// The prefix up to its last slash, as a URL's path. The client rejects object names such as `a//b` and `./a`, but
-/// existing installations may have such a prefix.
+/// The prefix up to its last slash, as a URL's path. The client rejects object names such as `a//b`
+/// and `./a`, but existing installations may have such a prefix.
 fn folder_path(prefix: &str) -> String {
     let Some((folder, _)) = prefix.trim_start_matches('/').rsplit_once('/') else {
         return String::new();
     };
+
     let mut path = String::new();
     for segment in folder.split('/').filter(|segment| *segment != ".") {
         if segment == ".." {
@@ -134,6 +140,7 @@ fn folder_path(prefix: &str) -> String {
             path.extend(utf8_percent_encode(segment, ENCODED_IN_PATH));
         }
     }
+
     path
 }
 
@@ -153,12 +160,14 @@ pub(super) fn builder(
         bucket_url(name, files, &region, environment),
         folder_path(&files.prefix)
     );
+
     if !url.parse::<Uri>().is_ok_and(|url| is_http(&url)) {
         return Err(ConfigError(
             "files.bucket: the bucket name, `files.endpoint` and `files.region` do not form a valid URL"
                 .into(),
         ));
     }
+
     Ok(credentials(&region, environment)?
         .with_region(region)
         .with_bucket_name(name)
@@ -183,6 +192,7 @@ mod tests {
             bucket_url("a", &files, "auto", &environment[..1]),
             "https://all.example/a"
         );
+
         assert_eq!(
             bucket_url("a", &files, "auto", &environment),
             "https://s3.example/a"

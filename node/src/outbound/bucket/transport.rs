@@ -44,7 +44,8 @@ impl RequestError {
     }
 }
 
-/// The client retries every error of the kind `Request`. That is safe because all our requests are idempotent.
+/// The client retries every error of the kind `Request`. That is safe because all our requests are
+/// idempotent.
 fn transient(message: String) -> HttpError {
     HttpError::new(
         HttpErrorKind::Request,
@@ -79,6 +80,7 @@ fn rejection(peer: &str, response: &Response<Bytes>) -> HttpError {
     if matches!(status.as_u16(), 408 | 429 | 500..) || TRANSIENT_CODES.contains(&code) {
         return transient(message);
     }
+
     let is_missing_object = status == StatusCode::NOT_FOUND && code == "NoSuchKey";
     HttpError::new(
         HttpErrorKind::Unknown,
@@ -104,6 +106,7 @@ impl Transport {
             .collect()
             .await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
+
         // The client requires this header, which a chunked response from a gateway lacks.
         head.headers
             .insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
@@ -133,12 +136,14 @@ impl HttpService for Transport {
         } else {
             "the bucket's credential service"
         };
+
         let body = body.collect().await?.to_bytes();
         if matches!(head.method.as_str(), "POST" | "PUT") {
             // Requests for credentials have an empty body, for which hyper would send no length.
             head.headers
                 .insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
         }
+
         match tokio::time::timeout(TIMEOUT, self.exchange(Request::from_parts(head, body))).await {
             Ok(Ok(response)) if response.status().is_success() => {
                 Ok(response.map(HttpResponseBody::from))

@@ -101,7 +101,9 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
             "{url}"
         );
     }
-    // Only checked, not called: should the guard break, this test must still reach no other machine.
+
+    // Only checked, not called: should the guard break, this test must still reach no other
+    // machine.
     for url in [
         "http://0.0.0.0/",
         "http://10.0.0.1/",
@@ -133,6 +135,7 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
     ] {
         assert!(client(&[]).check(url).await.is_err(), "{url}");
     }
+
     for url in [
         "https://1.1.1.1/hook?x=1",
         "http://1.1.1.1:8080",
@@ -140,12 +143,14 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
     ] {
         assert_eq!(client(&[]).check(url).await, Ok(()), "{url}");
     }
+
     let loopback = client(&["127.0.0.0/8", "::1/128"]);
     assert_eq!(loopback.check("http://127.0.0.1:8080/").await, Ok(()));
     assert!(loopback.check("http://10.0.0.1/").await.is_err());
 }
 
-/// Names are checked again at delivery: one that was public at creation may now resolve to this machine.
+/// Names are checked again at delivery: one that was public at creation may now resolve to this
+/// machine.
 #[tokio::test]
 async fn a_name_that_leads_here_is_not_called() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -177,6 +182,7 @@ async fn a_delivery_is_one_signed_request() {
             .await,
         Ok(answered(204))
     );
+
     let heard = heard.await.unwrap();
     let (head, body) = heard.split_once("\r\n\r\n").unwrap();
     let head = head.to_lowercase();
@@ -192,6 +198,7 @@ async fn a_delivery_is_one_signed_request() {
     ] {
         assert!(head.contains(&header), "{header} in {head}");
     }
+
     // RFC 4231, test case 2.
     let known = "W9zBRr9gdU5qBCQmCJV1x1oAPwidJzmDnexYuWTsOEM=";
     let mac = hmac::sign(
@@ -222,6 +229,7 @@ async fn redirects_are_answers_and_long_answers_are_cut() {
             .await,
         Ok(answered(302))
     );
+
     heard.await.unwrap();
     let long: &'static str = Box::leak(
         format!(
@@ -242,6 +250,7 @@ async fn redirects_are_answers_and_long_answers_are_cut() {
             .await,
         Ok(answered(200))
     );
+
     // Nobody there; and somebody who says nothing.
     assert!(
         client
@@ -249,6 +258,7 @@ async fn redirects_are_answers_and_long_answers_are_cut() {
             .await
             .is_err()
     );
+
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://127.0.0.1:{}/", silent.local_addr().unwrap().port());
     assert_eq!(
@@ -259,7 +269,8 @@ async fn redirects_are_answers_and_long_answers_are_cut() {
     );
 }
 
-/// A receiver that answers and leaves the connection open, as those do that stand behind a server of their own.
+/// A receiver that answers and leaves the connection open, as those do that stand behind a server
+/// of their own.
 async fn lingering(answer: &'static str) -> (u16, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -272,6 +283,7 @@ async fn lingering(answer: &'static str) -> (u16, tokio::task::JoinHandle<()>) {
                 "a whole request"
             );
         }
+
         assert!(
             String::from_utf8(read)
                 .unwrap()
@@ -325,12 +337,14 @@ async fn an_address_at_which_nobody_is_does_not_hide_the_next() {
         waiting.push(taken.unwrap());
         assert!(waiting.len() < 100);
     }
+
     let there = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = Target::parse("http://example.com/").unwrap();
     let addresses = [dead, dead, there.local_addr().unwrap()];
     let within = Duration::from_secs(3);
     let reached = timeout(within, client(&[]).reach(&target, &addresses, within)).await;
     assert!(reached.is_ok_and(|reached| reached.is_ok()));
+
     let nobody = client(&[])
         .reach(&target, &addresses[..2], Duration::from_secs(1))
         .await;
@@ -353,6 +367,7 @@ async fn what_has_ended_meanwhile_is_not_sent() {
             ended,
         )
         .await;
+
     assert!(refused.is_err());
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut read = Vec::new();
@@ -367,6 +382,7 @@ fn receivers_say_when_to_come_back_in_seconds_or_as_a_date() {
         let headers = HeaderMap::from_iter([(RETRY_AFTER, http::HeaderValue::from_static(text))]);
         wait_ms(status, &headers, now)
     };
+
     for status in [
         StatusCode::TOO_MANY_REQUESTS,
         StatusCode::SERVICE_UNAVAILABLE,
@@ -378,5 +394,6 @@ fn receivers_say_when_to_come_back_in_seconds_or_as_a_date() {
             assert_eq!(wait(status, none), None, "{none}");
         }
     }
+
     assert_eq!(wait(StatusCode::BAD_REQUEST, "120"), None);
 }

@@ -35,6 +35,7 @@ pub async fn cancel_task(
 ) -> Handled {
     let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     in_role(&app, &caller, id, Role::Client).await?;
+
     // The timeline names no agent, because none cancelled it.
     let task = app
         .core

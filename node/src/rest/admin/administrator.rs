@@ -1,4 +1,5 @@
-//! Who may use the console and its endpoints: the operator for everything, a user for what is theirs.
+//! Who may use the console and its endpoints: the operator for everything, a user for what is
+//! theirs.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -47,18 +48,21 @@ impl Administrator {
                 address: Some(from),
                 tenant: Tenant::OPERATOR,
             };
+
             return Ok(Self(Caller {
                 principal,
                 agent: None,
                 maker: OPERATOR_CREDENTIAL,
             }));
         }
+
         let caller = app.auth.caller(secret, None, from).await?;
         if caller.principal.user.is_none() {
             let message =
                 "an agent key cannot be used here. Use the operator token or a user token";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
+
         caller.principal.require(scope)?;
         app.core
             .cluster_usage
@@ -77,7 +81,8 @@ impl Administrator {
         &self.0
     }
 
-    /// The operator gets the rights of this agent. A user keeps their own, so the usual checks apply to both.
+    /// The operator gets the rights of this agent. A user keeps their own, so the usual checks
+    /// apply to both.
     #[must_use]
     pub fn standing_in_for(&self, agent: AgentId) -> Caller {
         let mut caller = self.0.clone();
@@ -119,6 +124,7 @@ impl FromRequestParts<Arc<App>> for Administrator {
                 use the query parameter `agent_id`";
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
+
         Ok(who)
     }
 }

@@ -55,6 +55,7 @@ pub async fn instance_database(
             usize::try_from(bytes).unwrap_or(usize::MAX),
         )
         .await?;
+
     let file = File {
         content: app.admin.instance_database(&key, who.user()).await?,
         _share: share,

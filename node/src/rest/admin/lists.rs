@@ -1,4 +1,5 @@
-//! The console's lists as endpoints. All have the same parameters; each describes those that apply to it.
+//! The console's lists as endpoints. All have the same parameters; each describes those that apply
+//! to it.
 
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
@@ -66,6 +67,7 @@ impl ListQuery {
             &self.created_after,
             &self.created_before,
         ];
+
         self.parent.is_some()
             || filters
                 .into_iter()
@@ -98,12 +100,14 @@ impl ListQuery {
             let message = "listing nodes requires the operator token";
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
+
         let typed = Typed {
             q: self.q.as_deref(),
             status: self.status.as_deref(),
             agent_id: self.agent_id.as_deref(),
             capability: self.capability.as_deref(),
         };
+
         let selection = self.selection().read(app.core.environment.now())?;
         if !listing.by_selection && selection != Selection::default() {
             return Err(Refusal::invalid(
@@ -112,12 +116,14 @@ impl ListQuery {
             )
             .into());
         }
+
         let filter = Filter {
             selection,
             parent: self.parent,
             only_top_level: self.is_top_level(),
             ..Filter::read(listing, who.user(), typed)?
         };
+
         let page = PageParams {
             limit: self.limit,
             cursor: self.cursor.clone(),
@@ -141,6 +147,7 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
             .schema(Some(schema))
             .build()
     };
+
     let filters = [
         Some(text("q", &format!("{}.", listing.searches), None)),
         (!listing.statuses.is_empty()).then(|| {
@@ -157,6 +164,7 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
             .by_capability
             .then(|| text("capability", "Filters by capability.", None)),
     ];
+
     let selection = [
         "tags",
         "error_type",
@@ -169,6 +177,7 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
             .by_selection
             .then(|| text(name, "As in `GET /tasks`.", None))
     });
+
     filters
         .into_iter()
         .chain(selection)
@@ -318,6 +327,7 @@ pub async fn find(
         ],
         (None, None) => &[],
     };
+
     let mut found = Vec::new();
     // A failed task would be found once more as a group of its own.
     for listing in listings
@@ -339,5 +349,6 @@ pub async fn find(
             found.push((*listing, page));
         }
     }
+
     Ok(found)
 }

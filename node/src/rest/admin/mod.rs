@@ -1,5 +1,5 @@
-//! Operator endpoints: users, tokens, agent status, cluster status and drills. The submodules serve the console, and take
-//! users' tokens too.
+//! Operator endpoints: users, tokens, agent status, cluster status and drills. The submodules serve
+//! the console, and take users' tokens too.
 
 pub mod actions;
 pub mod administrator;
@@ -102,6 +102,7 @@ impl NewToken {
         if let Some(label) = &self.label {
             check_name(label, &app.config.limits).map_err(|refusal| refusal.named("label"))?;
         }
+
         let scopes = match &self.scopes {
             None => Scopes::ALL,
             Some(list) if list.is_empty() => {
@@ -114,6 +115,7 @@ impl NewToken {
             }
             Some(list) => Scopes::of(list),
         };
+
         Ok(Terms {
             label: self.label,
             scopes,
@@ -195,6 +197,7 @@ pub async fn revoke_token(
         .accounts
         .revoke(Owner::User(user), token, derived, "credential revoked")
         .await?;
+
     Answer::ok(&Revoked {
         revoked: true,
         connections_closed: Some(closed),
@@ -290,11 +293,14 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
     if !app.core.drills {
         return Err(ErrorCode::RouteNotFound.into());
     }
+
     muster_platform::system_clock::advance(request.advance_ms);
     if app.nodes.is_some() {
         crate::clock_sync::synchronize(&app.core).await;
     }
-    // So that a test finds the runs of the time that it has skipped. The job goes on with a longer backlog.
+
+    // So that a test finds the runs of the time that it has skipped. The job goes on with a longer
+    // backlog.
     Box::pin(app.core.schedules.sweep()).await?;
     if request.purge {
         app.core.conversations.purge(&app.closing).await?;
@@ -304,6 +310,7 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
         app.core.maintenance.purge(&app.closing).await;
         app.core.maintenance.shrink(&app.closing).await?;
     }
+
     Answer::ok(&ClockMoved {
         now: app.core.environment.now(),
     })

@@ -20,17 +20,19 @@ pub(crate) async fn check(
     if !settings.has_only_released_fields() {
         app.core.upgrades.require(Feature::StepRecords).await?;
     }
+
     settings.check(owner, &app.config.limits)?;
     let Some(provider) = &settings.jwks else {
         return Ok(());
     };
+
     let checked = app.end_users.jwks.client.check(&provider.url).await;
     checked
         .map_err(|problem| Refusal::field(ErrorCode::InvalidPayload, "end_users.jwks.url", problem))
 }
 
-/// Sets or removes an app's settings for end users, if `settings` is given. Either way the settings' agent must be
-/// among the app's `agents`.
+/// Sets or removes an app's settings for end users, if `settings` is given. Either way the
+/// settings' agent must be among the app's `agents`.
 pub(crate) fn apply(
     app: &State,
     changed: &mut App,
@@ -44,6 +46,7 @@ pub(crate) fn apply(
             .map(|_| changed.signing_key.take().unwrap_or_else(new_key));
         changed.end_users.clone_from(settings);
     }
+
     if changed
         .end_users
         .as_ref()
@@ -55,5 +58,6 @@ pub(crate) fn apply(
             "must be one of the ids in the app's `agents` field",
         ));
     }
+
     Ok(())
 }

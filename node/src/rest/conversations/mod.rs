@@ -91,6 +91,7 @@ pub async fn list(
         }
         .request(&app)?,
     };
+
     let page = match params.after.zip(params.wait_ms) {
         None => app.core.conversations.list(request).await?,
         Some((known, wait_ms)) => {
@@ -107,6 +108,7 @@ pub async fn list(
                     () = app.end_users.ended(party.end_user()) => {}
                 }
             };
+
             Box::pin(
                 app.core
                     .conversations
@@ -215,6 +217,7 @@ pub async fn send(
         )
         .into());
     }
+
     request.external_client = party
         .owner(&app, of.external_client.or(request.external_client))?
         .external_client;
@@ -230,6 +233,7 @@ pub async fn send(
             .present_turn(turn, of.files.unwrap_or_default()),
     )
     .await?;
+
     if is_new {
         Answer::created(&turn)
     } else {
@@ -279,6 +283,7 @@ pub async fn turns(
             cursor: params.cursor,
         },
     )?;
+
     let id = id_of(&app, &party, &name, params.external_client)?;
     let page = app
         .core
@@ -431,6 +436,7 @@ pub async fn events(
             params.files.unwrap_or_default(),
         )
         .await?;
+
     // Send an id at once, so that a reader that is cut off before its first event resumes here.
     let mut opening = format!("id: {version}\n").into_bytes();
     write_retry(&mut opening, stream_events::RETRY_MS);
@@ -445,6 +451,7 @@ pub async fn events(
         );
         out
     });
+
     let encoded = stream::iter([opening]).chain(encoded).map(Bytes::from);
     Ok(stream_events::respond(
         &app,

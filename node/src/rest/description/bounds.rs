@@ -3,8 +3,8 @@
 use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
 
-/// Bounds of body fields, as (schema, field, bounds). Lengths are in characters; a limit in bytes is a valid upper
-/// bound for those too.
+/// Bounds of body fields, as (schema, field, bounds). Lengths are in characters; a limit in bytes
+/// is a valid upper bound for those too.
 fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
     let text = |least: usize, most: usize| json!({ "minLength": least, "maxLength": most });
     let items = |most: usize| json!({ "maxItems": most });
@@ -12,6 +12,7 @@ fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
     let mut capabilities = items(limits.capabilities_max);
     capabilities["items"] = text(1, limits.capability_chars_max);
     capabilities["items"]["type"] = "string".into();
+
     let reason = text(0, limits.message_reason_chars_max);
     let note = text(1, limits.note_chars_max);
     let key = text(1, limits.idempotency_key_bytes_max);
@@ -66,6 +67,7 @@ pub fn add(document: &mut Value, limits: &Limits) {
             merge(field, bounds);
         }
     }
+
     let paths = document.get_mut("paths").and_then(Value::as_object_mut);
     for (path, item) in paths.into_iter().flatten() {
         let most = if path.ends_with("/discover") {
@@ -76,6 +78,7 @@ pub fn add(document: &mut Value, limits: &Limits) {
         let operations = item.as_object_mut().into_iter().flat_map(Map::values_mut);
         let parameters =
             operations.filter_map(|operation| operation.get_mut("parameters")?.as_array_mut());
+
         for parameter in parameters
             .flatten()
             .filter(|parameter| parameter["name"] == "limit")
@@ -114,6 +117,7 @@ mod tests {
                 }
             }
         }
+
         let parameters = &document["paths"]["/api/v1/agents/discover"]["get"]["parameters"];
         let limit = parameters
             .as_array()

@@ -18,6 +18,7 @@ fn operations(document: &Value) -> Vec<(String, Value)> {
             .map(move |(method, operation)| (format!("{method} {path}"), operation.clone()))
     });
     let mut found: Vec<(String, Value)> = each.collect();
+
     for (_, operation) in &mut found {
         for response in operation["responses"].as_object_mut().unwrap().values_mut() {
             if let Some(reference) = response["$ref"].as_str() {
@@ -25,6 +26,7 @@ fn operations(document: &Value) -> Vec<(String, Value)> {
             }
         }
     }
+
     assert!(found.len() > 90, "{}", found.len());
     found
 }
@@ -43,6 +45,7 @@ fn every_operation_has_an_id_of_its_own_a_tag_and_who_may_call_it() {
         if let Some(other) = ids.insert(id, name.clone()) {
             panic!("{name} has the id of {other}");
         }
+
         for way in operation["security"].as_array().unwrap() {
             assert!(
                 way.as_object()
@@ -62,6 +65,7 @@ fn every_answer_has_a_schema() {
             let content = answer.get("content").and_then(Value::as_object);
             let has_schema = content
                 .is_some_and(|content| content.values().all(|one| one.get("schema").is_some()));
+
             // There is nothing in a 204 that could have one.
             assert!(has_schema != (status == "204"), "{name}: {status}");
             assert!(
@@ -71,12 +75,14 @@ fn every_answer_has_a_schema() {
                 "{name}: {status}"
             );
         }
+
         let says = |status| operation["responses"].get(status).is_some();
         if name.contains(" /v1/") {
             // They have the same refusals everywhere, and 400 for what is no JSON.
             assert!(says("400") && says("413"), "{name}");
             continue;
         }
+
         assert_eq!(
             operation.get("requestBody").is_some(),
             says("413") && says("415"),
@@ -85,7 +91,8 @@ fn every_answer_has_a_schema() {
     }
 }
 
-/// The list filters and the compatibility checks read successful responses without following references.
+/// The list filters and the compatibility checks read successful responses without following
+/// references.
 #[test]
 fn only_errors_are_shared_and_few_are_written_out() {
     let mut written_out = Vec::new();
@@ -128,6 +135,7 @@ fn nothing_is_anything_or_null() {
             .filter(|schema| takes_anything(schema) || schema["type"] == "null");
         assert!(may_be_null.count() <= 1, "{value}");
     });
+
     assert!(choices > 50, "{choices}");
     let mut before =
         json!({ "p": { "oneOf": [{ "type": "null" }, { "$ref": "#/components/schemas/Json" }] } });
@@ -146,11 +154,13 @@ fn requests_may_give_amounts_as_numbers_and_answers_do_not() {
     };
     assert!(amount("NewTransfer", "amount").contains("AmountGiven"));
     assert!(amount("NegotiationRequest", "amount").contains("AmountGiven"));
+
     let shown = amount("Negotiation", "base_price");
     assert!(
         shown.contains("/Amount") && !shown.contains("AmountGiven"),
         "{shown}"
     );
+
     // Types of requests are no types of answers, or the answers would seem to give numbers.
     for (name, operation) in operations(&document) {
         let reached = reached(&document, references(&operation["responses"]));

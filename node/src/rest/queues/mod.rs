@@ -43,6 +43,7 @@ pub async fn claim_for(
         .core
         .connections
         .waiting(&caller.principal, "claim", app.closing.child_token());
+
     let over = async {
         gone.run_until_cancelled(wait.ended().cancelled())
             .await
@@ -54,7 +55,8 @@ pub async fn claim_for(
         .await?;
     if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.calls.release_undelivered(&jobs).await;
-        // The caller has disconnected. This error lets a retry with the same idempotency key run again.
+        // The caller has disconnected. This error lets a retry with the same idempotency key run
+        // again.
         return Err(ErrorCode::ReaderStalled.into());
     }
     Ok(jobs)
@@ -217,6 +219,7 @@ pub async fn retry(
     if !client.status.may_connect() {
         return Err(ErrorCode::AgentUnavailable.into());
     }
+
     let retry = app
         .core
         .tasks

@@ -21,7 +21,8 @@ struct AgentMetadata<'a> {
     capabilities: &'a [String],
 }
 
-/// The credential's agent and its bound app. `None` if the credential is invalid or the agent is unbound.
+/// The credential's agent and its bound app. `None` if the credential is invalid or the agent is
+/// unbound.
 pub async fn known(
     app: &App,
     credential: &str,
@@ -40,6 +41,7 @@ pub async fn known(
     if caller.principal.require(scope).is_err() {
         return Ok(None);
     }
+
     match app.realtime.apps.of_agent(agent.id).await {
         Ok(bound) => Ok(Some((caller, bound))),
         Err(StoreError::NotFound) => Ok(None),

@@ -91,6 +91,7 @@ pub fn in_its_form(response: Response<Body>) -> Response<Body> {
     {
         return response;
     }
+
     let problem = match status {
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => Problem::NotFound,
         StatusCode::PAYLOAD_TOO_LARGE => Problem::TooLarge,
@@ -99,6 +100,7 @@ pub fn in_its_form(response: Response<Body>) -> Response<Body> {
         status if status.is_server_error() => Problem::InternalError,
         _ => Problem::InvalidRequest,
     };
+
     let message = response
         .extensions()
         .get::<Refusal>()
@@ -161,6 +163,7 @@ impl IntoResponse for RealtimeError {
             error: problem.code(),
             message,
         };
+
         let status = StatusCode::from_u16(problem.http_status()).unwrap_or(StatusCode::BAD_REQUEST);
         let mut response = respond(status, &Json::of(&told));
         if problem == Problem::RateLimited {

@@ -1,4 +1,5 @@
-//! Extractors for `/v1`: the caller (a backend with a secret key, or an agent), the name in the path, and the body.
+//! Extractors for `/v1`: the caller (a backend with a secret key, or an agent), the name in the
+//! path, and the body.
 
 use std::sync::Arc;
 
@@ -81,7 +82,8 @@ impl Backend {
         }
     }
 
-    /// Validates a peer id to publish as or issue a token for. In a bound app, agents' ids are reserved.
+    /// Validates a peer id to publish as or issue a token for. In a bound app, agents' ids are
+    /// reserved.
     pub(super) fn may_name(&self, peer: &str) -> Result<(), RealtimeError> {
         check_peer(peer)?;
         let is_reserved = self.known.app.is_bound && agent_of(peer).is_some();
@@ -118,6 +120,7 @@ impl FromRequestParts<Arc<App>> for RealtimeCaller {
                 .take_request(known.0.principal.credential, known.0.principal.tenant)?;
             return Ok(Self::Agent(Box::new(known)));
         }
+
         Backend::from_request_parts(parts, app).await.map(Self::App)
     }
 }
@@ -141,6 +144,7 @@ impl FromRequestParts<Arc<App>> for Backend {
                 Problem::RateLimited
             })
         };
+
         let backend = Self::shown(app, &parts.headers)
             .await?
             .ok_or_else(refused)?;
@@ -166,7 +170,8 @@ impl FromRequestParts<Arc<App>> for PathName {
     }
 }
 
-/// Escapes slashes in a channel name or prefix so that it is one path segment. Not all clients send `%2F`.
+/// Escapes slashes in a channel name or prefix so that it is one path segment. Not all clients send
+/// `%2F`.
 #[must_use]
 pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
     let path = uri.path();
@@ -183,9 +188,11 @@ pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
             (before, name, "")
         }
     };
+
     if !name.contains('/') {
         return None;
     }
+
     let query = uri
         .query()
         .map(|query| format!("?{query}"))
@@ -204,12 +211,14 @@ pub(super) fn read<T: DeserializeOwned>(app: &App, body: &[u8]) -> Result<T, Rea
             Some(format!("the body has more than {FRAME_BYTES_MAX} bytes")),
         ));
     }
+
     let depth_max = app.config.limits.json_depth_max;
     if deeper_than(body, depth_max) {
         return Err(invalid(format!(
             "the JSON in the body is nested more than {depth_max} levels deep (limits.json_depth_max)"
         )));
     }
+
     let text = std::str::from_utf8(body).map_err(|_| invalid("the body is not UTF-8".into()))?;
     Ok(read_object(text)?)
 }
@@ -226,10 +235,12 @@ mod tests {
             whole("/v1/channels/workflows/run-1/subtasks/publish?x=1").as_deref(),
             Some("/v1/channels/workflows%2Frun-1%2Fsubtasks/publish?x=1")
         );
+
         assert_eq!(
             whole("/api/v1/apps/1/namespaces/workflows/run").as_deref(),
             Some("/api/v1/apps/1/namespaces/workflows%2Frun")
         );
+
         for path in [
             "/api/v1/apps/1/namespaces/a%2Fb",
             "/api/v1/apps/1/namespaces",

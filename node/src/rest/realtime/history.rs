@@ -65,6 +65,7 @@ pub async fn history(
         .features(&channel)
         .history
         .ok_or(Problem::NotEnabled)?;
+
     let last = part
         .last
         .filter(|_| part.since.is_none())
@@ -85,6 +86,7 @@ pub async fn history(
         .last()
         .map(|(last, _)| *last)
         .filter(|last| *last < seq);
+
     let filters = ListFilters::of(&uri, |name| {
         ["from", "fromMetadata", "data", "id", "seq", "ts"].contains(&name)
     });
@@ -93,6 +95,7 @@ pub async fn history(
         .map(|(_, message)| message)
         .filter(|message| filters.matches(message))
         .collect();
+
     RealtimeResponse::new(&Messages {
         channel,
         messages,

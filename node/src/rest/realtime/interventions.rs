@@ -87,6 +87,7 @@ pub async fn list_interventions(
         .await?;
     let has_more = interventions.len() > OPEN_MAX;
     interventions.truncate(OPEN_MAX);
+
     let next = interventions
         .last()
         .map(|last| last.id)
@@ -134,12 +135,14 @@ pub async fn show_intervention(
                     .await?
             }
         };
+
         // The key may have been revoked during the wait.
         app.realtime
             .keys
             .find(backend.known.key.id)
             .await?
             .ok_or(Problem::Unauthorized)?;
+
         left_ms -= step_ms;
         if left_ms == 0 || asked.status != Status::Open || app.core.is_draining() {
             return RealtimeResponse::new(&asked);

@@ -1,5 +1,5 @@
-//! The realtime channels at `/v1`. This file authenticates WebSocket connections; [`rest`], [`history`] and
-//! [`interventions`] hold the endpoints for backends.
+//! The realtime channels at `/v1`. This file authenticates WebSocket connections; [`rest`],
+//! [`history`] and [`interventions`] hold the endpoints for backends.
 
 pub mod agents;
 pub mod answer;
@@ -130,6 +130,7 @@ async fn admit(
             None => return admit_agent(app, &credential, from).await,
         },
     };
+
     let found = app.realtime.keys.find(id).await;
     let known = found
         .map_err(|error| Rejection::Refused(error.into()))?
@@ -137,6 +138,7 @@ async fn admit(
     if !known.key.allows_origin(header(headers, &ORIGIN)) {
         return Err(Denied::Invalid.into());
     }
+
     let (grant, metadata, principal) = match &known.key.kind {
         KeyKind::Publishable => {
             if token::key_of(&credential).is_some() {
@@ -159,6 +161,7 @@ async fn admit(
             (grant, metadata, principal)
         }
     };
+
     reserve(
         app,
         &known.app,
@@ -170,7 +173,8 @@ async fn admit(
     )
 }
 
-/// In an app bound to agents, a token can read what the app's owner can, provided that the token names it.
+/// In an app bound to agents, a token can read what the app's owner can, provided that the token
+/// names it.
 fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,
@@ -219,6 +223,7 @@ fn reserve(
         CloseCode::TooManyConnections,
         "the app has reached its connection limit",
     ))?;
+
     let rate = of.limits.rate(RATE, app.config.limits.messages_per_socket);
     Ok(Admission {
         grant,

@@ -88,6 +88,7 @@ pub async fn publish(
             )
         }
     };
+
     check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
         .map_err(|_| Problem::Invalid("`peerMetadata` must be an object of at most 4 KiB"))?;
     let message = PeerMessage {
@@ -96,12 +97,14 @@ pub async fn publish(
         metadata: metadata.as_ref(),
         data: &data,
     };
+
     let publish = Publish {
         grant: &grant,
         name: &channel,
         message,
         key: request.idempotency_key.as_deref(),
     };
+
     let meter = app.realtime.meters.configure(of);
     let (stored, delivered) = app
         .realtime
@@ -168,6 +171,7 @@ pub async fn peers(
         .last()
         .filter(|_| rest.next().is_some())
         .map(|(peer, _)| peer.to_string());
+
     let filters = ListFilters::of(&uri, |name| ["peerId", "metadata"].contains(&name));
     let entries = part.into_iter().map(|(_, entry)| entry.clone());
     let peers = entries.filter(|entry| filters.matches(entry)).collect();

@@ -74,6 +74,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
     if !(1..=LIFETIME_MAX_S).contains(&lifetime_s) {
         return Err(wrong("`expiresInSec` must be from 1 to 86400"));
     }
+
     match asker {
         RealtimeCaller::App(backend) => {
             let claims = claims_of(&app, request, lifetime_s)?;
@@ -98,6 +99,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
                     ),
                 })?;
             }
+
             signed(&claims, backend.known.key.name(), &backend.secret)
         }
         RealtimeCaller::Agent(known) if request.targets.is_some() => {
@@ -140,6 +142,7 @@ fn for_end_user(
             Some(message.into()),
         ));
     };
+
     if request
         .channels
         .as_ref()
@@ -149,6 +152,7 @@ fn for_end_user(
             "to create a token with `channels`, authenticate with one of the app's secret keys",
         ));
     }
+
     signed(
         &claims_of(app, request, lifetime_s)?,
         agent_kid(bound.id, caller.maker),
@@ -173,6 +177,7 @@ async fn for_agent(
              the other fields. The token always has the same permissions as the agent",
         ));
     }
+
     let own = caller.agent.as_ref().map(|agent| peer_of(agent.id));
     if request
         .peer_id
@@ -180,6 +185,7 @@ async fn for_agent(
     {
         return Err(Problem::PeerReserved.into());
     }
+
     let (token, end) = open_session(app, caller, lifetime_s * 1_000).await?;
     let expires_at = end.unix_ms().div_euclid(1_000);
     RealtimeResponse::new(&TokenAnswer {
@@ -199,6 +205,7 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
             RealtimeError(Problem::InvalidPeerId, refusal.named("peerId").message)
         })?;
     }
+
     if request.targets.is_none()
         || request
             .channels
@@ -207,6 +214,7 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
     {
         check_peer(&peer)?;
     }
+
     request
         .targets
         .iter()
@@ -215,6 +223,7 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         .tags
         .iter()
         .try_for_each(|tags| tags.check("tags"))?;
+
     if request
         .permissions
         .as_ref()
@@ -222,6 +231,7 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
     {
         return Err(wrong("the field `permissions` must have at most 16 items"));
     }
+
     for (metadata, bytes_max, message) in [
         (
             &request.metadata,
@@ -236,6 +246,7 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
     ] {
         check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;
     }
+
     let now = app.core.environment.now();
     let expires_at = now.unix_ms().div_euclid(1_000) + lifetime_s;
     #[allow(clippy::cast_precision_loss, reason = "seconds since 1970 are exact")]
@@ -243,7 +254,8 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         sub: Some(peer),
         exp: Some(expires_at as f64),
         nbf: None,
-        // Spelt out for older nodes, which know no `targets` and would grant all channels of the key.
+        // Spelt out for older nodes, which know no `targets` and would grant all channels of the
+        // key.
         channels: request
             .channels
             .or(request.targets.as_ref().map(|_| Vec::new())),

@@ -22,6 +22,7 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
     {
         return Ok(owner);
     }
+
     if caller.agent.is_some() {
         return Err(Refusal::saying(
             ErrorCode::Forbidden,
@@ -29,6 +30,7 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
         )
         .into());
     }
+
     match &app
         .core
         .accounts

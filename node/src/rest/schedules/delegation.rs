@@ -110,6 +110,7 @@ pub async fn post_turn(
         .as_ref()
         .or(delegation.conversation.as_ref())
         .ok_or_else(no_conversation)?;
+
     let request = delegation.turn(request)?;
     let chain = Box::pin(app.core.schedules.post_chain(id)).await?;
     let (turn, is_new) =
@@ -153,6 +154,7 @@ pub async fn set_title(
             .as_ref()
             .ok_or_else(no_conversation)?,
     )?;
+
     let patch = ConversationPatch {
         title: Some(new.title),
         metadata: None,

@@ -20,6 +20,7 @@ pub async fn act_for(
     }
     .request(app)?
     .after;
+
     let action = match request.action {
         ActionName::Retry => "retry tasks",
         ActionName::Cancel => "cancel tasks",
@@ -35,6 +36,7 @@ pub async fn act_for(
             ..Change::default()
         });
     }
+
     Ok(BulkResult {
         cursor: next.map(write_cursor),
         ..result

@@ -1,4 +1,5 @@
-//! Tasks' events over REST: sending them, reading them, and the callback URLs that take them from other services.
+//! Tasks' events over REST: sending them, reading them, and the callback URLs that take them from
+//! other services.
 
 use axum::Extension;
 use bytes::Bytes;
@@ -44,6 +45,7 @@ pub async fn send_event(
         .access
         .as_client(Requester::Account(&caller.principal), id)
         .await?;
+
     let key = request.key.or(key_text(&app, &headers)?);
     let event = NewEvent::sent(
         request.name,
@@ -115,6 +117,7 @@ pub async fn notify(
     .request(&app)?
     .after
     .unwrap_or_default();
+
     let key = request.key.or(key_text(&app, &headers)?);
     let event = NewEvent::sent(
         request.name,
@@ -122,6 +125,7 @@ pub async fn notify(
         key.as_deref(),
         &app.config.limits,
     )?;
+
     let owner = caller
         .agent
         .as_ref()
@@ -138,6 +142,7 @@ pub async fn notify(
             .notify_tagged(recipients, event, after),
     )
     .await?;
+
     Answer::ok(&NotifyResult {
         cursor: next.map(write_cursor),
         ..result
@@ -209,6 +214,7 @@ pub async fn call_back(
             kept.push((name.as_str().to_owned(), value));
         }
     }
+
     let parameters = uri.query().unwrap_or_default().split('&');
     let query = parameters
         .filter(|parameter| !reveals(&app, parameter))
@@ -220,6 +226,7 @@ pub async fn call_back(
         query,
         key: key_text(&app, &headers)?,
     };
+
     let receipt = Box::pin(app.core.tasks.events.call_back(secret, callback)).await?;
     Answer::ok(&CallbackReceipt {
         existed: receipt.existed,

@@ -36,6 +36,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
             message,
         ))
     };
+
     if let Some(agent) = &caller.agent {
         if request
             .client_agent_id
@@ -45,6 +46,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
         }
         return Ok(agent.as_ref().clone());
     }
+
     let user = caller.principal.user.ok_or(ErrorCode::Forbidden)?;
     if let Some(wanted) = request.client_agent_id {
         return match app.core.agents.get(wanted).await {
@@ -54,6 +56,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
             Err(error) => Err(error.into()),
         };
     }
+
     let page = muster_actors::ports::store::PageRequest {
         limit: 2,
         after: None,
@@ -101,6 +104,7 @@ pub async fn hire(
         .hirings
         .hire(caller.principal.user, &client, &agent, request, key)
         .await?;
+
     Answer::created(&Hired {
         hiring: hiring.view(),
         task: shown(&caller, &task),
@@ -136,10 +140,12 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         skip,
         ..HiringFilter::default()
     };
+
     match (caller.principal.agent, caller.principal.user) {
         (Some(agent), _) => filter.agent = Some(agent),
         (None, user) => filter.user = user,
     }
+
     let page = app.core.tasks.hirings.list(filter, page).await?;
     Answer::page(&page, |hiring| Json::of(&hiring.view()))
 }
@@ -192,6 +198,7 @@ async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, ending: Endin
         .endings
         .finish(hiring.task, ending, caller.principal.agent, provider)
         .await?;
+
     let hiring = app.core.tasks.hirings.get(id).await?;
     Answer::ok(&Hired {
         hiring: hiring.view(),
@@ -276,6 +283,7 @@ pub async fn retry(
     if !roles.contains(&Role::Client) {
         return Err(ErrorCode::Forbidden.into());
     }
+
     let client = may_spend(app.core.agents.get(hiring.client).await?)?;
     let (hiring, task) = app
         .core
@@ -283,6 +291,7 @@ pub async fn retry(
         .hirings
         .retry(&client, &hiring, body.queue)
         .await?;
+
     Answer::ok(&Hired {
         hiring: hiring.view(),
         task: shown(&caller, &task),

@@ -130,6 +130,7 @@ pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<Agent
     if let Some(worker) = caller.principal.agent.filter(has_had_it) {
         return Ok(worker);
     }
+
     match roles(app, caller, &task).await?.as_slice() {
         [] => Err(ErrorCode::NotFound.into()),
         [Role::Client | Role::RootClient] => Err(ErrorCode::Forbidden.into()),
@@ -263,6 +264,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         created_after: params.created_after.as_deref(),
         created_before: params.created_before.as_deref(),
     };
+
     let mut filter = TaskFilter {
         selection: typed.read(app.core.environment.now())?,
         status: params.status,
@@ -275,22 +277,27 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         parent: params.parent_task_id,
         ..TaskFilter::default()
     };
+
     let of_parent = match params.parent_task_id {
         Some(parent) => roles_if_any(&app, &caller, parent).await?,
         None => Vec::new(),
     };
-    // The parent's client does not see the tags of other owners' children, and must not find them out by filtering.
+
+    // The parent's client does not see the tags of other owners' children, and must not find them
+    // out by filtering.
     let of_parent = if filter.selection.tags.is_empty() {
         of_parent
     } else {
         Vec::new()
     };
+
     match (caller.principal.agent, caller.principal.user) {
         _ if !of_parent.is_empty() => {}
         _ if params.descendants == Some(true) => filter = submitted_by(&caller, filter),
         (Some(agent), _) => filter.agent = Some(agent),
         (None, user) => filter.user = user,
     }
+
     match (params.role, caller.principal.agent) {
         (None, _) => {}
         (Some(role), Some(agent)) => {
@@ -310,12 +317,14 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
         }
     }
+
     let page = app
         .core
         .tasks
         .queries
         .with_inputs(app.core.tasks.queries.list(filter, page).await?)
         .await?;
+
     // Serialized here, because a view borrows its task.
     Answer::page(&page, |task| {
         if !matches!(of_parent[..], [Role::Client | Role::RootClient])
@@ -324,7 +333,9 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         {
             return Json::of(&shown(&caller, task));
         }
-        // The parent's client is no party to its children, and learns little more than their streams tell it.
+
+        // The parent's client is no party to its children, and learns little more than their
+        // streams tell it.
         let outline = Task {
             input: Json::null(),
             input_omitted: true,
@@ -333,6 +344,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             payment: Payment::default(),
             ..task.clone()
         };
+
         Json::of(&TaskView {
             held_by: None,
             ..outline.view()
@@ -384,6 +396,7 @@ pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Ref
     if is_worker && damage::stops(&task, checkpoint.as_ref()) {
         return Err(tasks.endings.end_damaged(id).await.into());
     }
+
     let task = tasks.queries.with_input(&task).await?;
     Ok(Json::of(&TaskWithCheckpoint {
         task: shown(caller, &task),
@@ -468,6 +481,7 @@ pub async fn cancel(
         .cancellation
         .withdraw(party.requester(), id, body)
         .await?;
+
     match party {
         Party::Account(caller) => Answer::ok(&shown(&caller, &task)),
         Party::EndUser(_) => Answer::ok(
@@ -567,6 +581,7 @@ pub async fn list_messages(
     } else {
         tasks.notes.list(id).await?
     };
+
     Answer::ok(&match party {
         Party::Account(caller) => shown_notes(&caller, notes),
         Party::EndUser(_) => notes

@@ -55,6 +55,7 @@ pub async fn list_staff_questions(
         created_before: params.created_before.as_deref(),
         ..TypedSelection::default()
     };
+
     let filter = TaskFilter {
         selection: typed.read(app.core.environment.now())?,
         capability: params.capability,
@@ -62,12 +63,14 @@ pub async fn list_staff_questions(
         asks_owner: true,
         ..TaskFilter::default()
     };
+
     let Page { items, total, next } = app
         .core
         .tasks
         .queries
         .list(submitted_by(&caller, filter), page)
         .await?;
+
     Answer::page(
         &Page {
             items: items.iter().flat_map(StaffQuestion::all_of).collect(),

@@ -1,4 +1,5 @@
-//! A task's steps over REST: their list, their results, the handler's log, and what a worker needs to continue.
+//! A task's steps over REST: their list, their results, the handler's log, and what a worker needs
+//! to continue.
 
 use muster_actors::ports::store::{Page, StepSelection};
 use muster_actors::tasks::access::{Inspector, Requester};
@@ -36,6 +37,7 @@ async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Re
     {
         return Ok(());
     }
+
     Err(ErrorCode::NotFound.into())
 }
 
@@ -68,6 +70,7 @@ pub async fn page_of(
             inspector,
         )
         .await?;
+
     let next = items
         .get(request.limit)
         .map(|step| u128::from(step.number).to_be_bytes());
@@ -150,6 +153,7 @@ pub async fn records(
     if !app.core.tasks.access.may_replay(&task, agent).await? {
         check_visible(&app, &caller, &task).await?;
     }
+
     let from = params.from.unwrap_or(0);
     let only_waiting = params.waiting == Some(true);
     Answer::ok(

@@ -111,6 +111,7 @@ pub async fn sums_for(
         created_before: params.before.as_deref(),
         ..TypedSelection::default()
     };
+
     let selection = typed.read(app.core.environment.now()).map_err(|refusal| {
         match refusal.field.as_deref() {
             Some("created_after") => refusal.named("since"),
@@ -118,6 +119,7 @@ pub async fn sums_for(
             _ => refusal,
         }
     })?;
+
     let user = caller
         .principal
         .user

@@ -1,4 +1,5 @@
-//! Writes the checkpoints that only a task's workers see, and whatever else commits with a step's chunk.
+//! Writes the checkpoints that only a task's workers see, and whatever else commits with a step's
+//! chunk.
 
 use std::collections::HashMap;
 
@@ -25,8 +26,8 @@ pub async fn save(
         .await
 }
 
-/// The tasks whose appends save something for a claim that has ended. The next claim may already have read what was
-/// saved before, and would then repeat a step that the stream keeps.
+/// The tasks whose appends save something for a claim that has ended. The next claim may already
+/// have read what was saved before, and would then repeat a step that the stream keeps.
 pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, Failure> {
     #[derive(Deserialize)]
     struct Work {
@@ -40,13 +41,16 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
     if attempts.is_empty() {
         return Ok(Vec::new());
     }
-    // The limit forces one lookup for each task; PostgreSQL may walk the whole index of a table that it believes empty.
+
+    // The limit forces one lookup for each task; PostgreSQL may walk the whole index of a table
+    // that it believes empty.
     let query = match sql.dialect() {
         Dialect::Sqlite => "SELECT id, state FROM work WHERE id = ANY(?1)",
         Dialect::Postgres => {
             "SELECT x.id, state FROM unnest(?1::uuid[]) x (id), LATERAL (SELECT state FROM work WHERE work.id = x.id LIMIT 1) w"
         }
     };
+
     let tasks = [Value::ids(attempts.iter().map(|(task, _)| *task))];
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
@@ -62,6 +66,7 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
                 .unwrap_or(unclaimed),
         ))
     };
+
     let found: HashMap<TaskId, Work> = sql.many(query, &tasks, read).await?.into_iter().collect();
     let is_over = |(task, attempt): &(TaskId, u32)| {
         found

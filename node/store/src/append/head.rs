@@ -14,8 +14,8 @@ pub struct Head {
 }
 
 impl Head {
-    /// Whether the chunks continue an open log without a gap. The engine checks the epoch: PostgreSQL requires the
-    /// epoch of the last claim, SQLite any that is not older.
+    /// Whether the chunks continue an open log without a gap. The engine checks the epoch:
+    /// PostgreSQL requires the epoch of the last claim, SQLite any that is not older.
     #[must_use]
     pub fn admits(&self, append: &Append) -> bool {
         let expected = self.last_seq + 1..;

@@ -16,8 +16,9 @@ use muster_protocol::tasks::record::TaskStatus;
 
 use crate::sql::{Failure, Sql};
 
-/// Moves tasks to `in_progress` in the transaction of their first chunk; returns the status of those that cannot begin.
-/// The engines are handed this function because the tables are built on them.
+/// Moves tasks to `in_progress` in the transaction of their first chunk; returns the status of
+/// those that cannot begin. The engines are handed this function because the tables are built on
+/// them.
 pub type BeginTasks = for<'a> fn(
     &'a Sql<'a>,
     &'a [(TaskId, Timestamp)],

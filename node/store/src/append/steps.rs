@@ -80,11 +80,13 @@ pub async fn save(sql: &Sql<'_>, all: &[&TaskSteps]) -> Result<(), Failure> {
             }
         }
     }
+
     let rows: Vec<_> = newest
         .into_iter()
         .map(|((task, _), record)| row_of(task, record))
         .collect();
     sql.defer_each(&UPSERT, &rows).await?;
+
     for steps in all.iter().filter(|steps| !steps.writes.logs.is_empty()) {
         Box::pin(save_log(sql, steps)).await?;
     }
@@ -103,6 +105,7 @@ async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
         .one(count, &values![*task], |row| Ok((row.take()?, row.take()?)))
         .await?;
     let mut rows = Vec::new();
+
     for (number, line) in (last + 1..).zip(&writes.logs) {
         let id = hash_of(&line.id);
         let key = line.key.as_deref().map(hash_of);
@@ -119,6 +122,7 @@ async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
             &line.message
         ]));
     }
+
     let insert =
         "INSERT INTO task_logs (task, id, number, agent, at, level, step_key, step, message)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) ON CONFLICT (task, id) DO NOTHING";

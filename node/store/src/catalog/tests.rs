@@ -10,7 +10,8 @@ use crate::SqlStore;
 use crate::sql::sqlite::Embedded;
 use crate::sql::{Sql, ready, transaction};
 
-/// Not copied. Journals are compacted first, and cleared by an erasure; the others are about running nodes.
+/// Not copied. Journals are compacted first, and cleared by an erasure; the others are about
+/// running nodes.
 const ONLY_SQLITE: [&str; 2] = ["chunk_journal", "loads"];
 const ONLY_POSTGRES: [&str; 6] = [
     "clocks",
@@ -140,6 +141,7 @@ fn the_manual_lists_every_table() {
         .lines()
         .filter(|line| line.starts_with("| `"))
         .collect();
+
     for table in known(&ONLY_SQLITE).union(&known(&ONLY_POSTGRES)) {
         assert!(
             rows.contains(&format!("`{table}`")),

@@ -30,12 +30,14 @@ pub async fn users_are_paged(store: &dyn Store) {
     for n in 1..=5 {
         store.create_user(user(n)).await.unwrap();
     }
+
     assert_eq!(store.user(user(3).id).await, Ok(user(3)));
     assert_eq!(store.user(user(9).id).await, Err(StoreError::NotFound));
     assert_eq!(
         store.create_user(user(3)).await,
         Err(StoreError::AlreadyExists)
     );
+
     let first = store
         .users(PageRequest {
             limit: 3,
@@ -47,6 +49,7 @@ pub async fn users_are_paged(store: &dyn Store) {
         (first.items, first.total),
         (vec![user(5), user(4), user(3)], 5)
     );
+
     let second = store
         .users(PageRequest {
             limit: 3,
@@ -66,6 +69,7 @@ pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
         .create_credential(token.clone(), hash(1), 10)
         .await
         .unwrap();
+
     assert_eq!(
         store.caller_by_hash(hash(1)).await,
         Ok((token.clone(), None)),
@@ -75,6 +79,7 @@ pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
         store.caller_by_hash(hash(2)).await,
         Err(StoreError::NotFound)
     );
+
     assert_eq!(store.credentials_of(owner).await, Ok(vec![token.clone()]));
     let stranger = Owner::User(user(2).id);
     assert_eq!(
@@ -83,6 +88,7 @@ pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
             .await,
         Err(StoreError::NotFound)
     );
+
     assert_eq!(
         store.revoke_credential(owner, token.id, at(5), false).await,
         Ok(vec![token.id])
@@ -92,6 +98,7 @@ pub async fn credentials_are_found_by_hash_and_end(store: &dyn Store) {
         Ok(vec![token.id]),
         "again is no harm"
     );
+
     assert_eq!(
         credential_by_hash(store, hash(1)).await.unwrap().revoked_at,
         Some(at(5)),
@@ -114,12 +121,14 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         parent: Some(keys[3].id),
         ..credential(6, CredentialKind::Session, owner)
     };
+
     for (key, n) in keys.iter().zip(2..) {
         store
             .create_credential(key.clone(), hash(n), 10)
             .await
             .unwrap();
     }
+
     store
         .create_credential(session.clone(), hash(6), 10)
         .await
@@ -129,12 +138,14 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         Ok(vec![]),
         "all are live"
     );
+
     for (key, ms) in [(&keys[0], 300), (&keys[2], 200), (&keys[3], 300)] {
         store
             .revoke_credential(owner, key.id, at(ms), false)
             .await
             .unwrap();
     }
+
     let all = vec![
         (at(200), keys[2].id),
         (at(300), keys[0].id),
@@ -146,6 +157,7 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         Ok(all.clone()),
         "from then on"
     );
+
     assert_eq!(
         store.credentials_ended_since(at(201), None, 10).await,
         Ok(all[1..].to_vec())
@@ -154,6 +166,7 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         store.credentials_ended_since(at(301), None, 10).await,
         Ok(vec![])
     );
+
     // In parts, each from where the one before ended.
     let mut found = Vec::new();
     let mut since = (at(0), None);
@@ -166,6 +179,7 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         since = (*time, Some(*id));
         found.extend(part);
     }
+
     assert_eq!(found, all);
 }
 
@@ -178,6 +192,7 @@ pub async fn live_credentials_are_bounded(store: &dyn Store) {
             .await
             .unwrap();
     }
+
     let third = credential(3, CredentialKind::UserToken, owner);
     assert_eq!(
         store.create_credential(third.clone(), hash(3), 2).await,
@@ -188,6 +203,7 @@ pub async fn live_credentials_are_bounded(store: &dyn Store) {
         .revoke_credential(owner, first.id, at(4), false)
         .await
         .unwrap();
+
     assert_eq!(
         store.create_credential(third, hash(3), 2).await,
         Ok(vec![]),
@@ -205,6 +221,7 @@ pub async fn sessions_make_room_for_each_other(store: &dyn Store) {
             Ok(vec![])
         );
     }
+
     assert_eq!(
         store.create_credential(session(4), hash(4), 2).await,
         Ok(vec![session(2).id]),
@@ -216,12 +233,14 @@ pub async fn sessions_make_room_for_each_other(store: &dyn Store) {
             .unwrap()
             .is_live(at(10))
     );
+
     let key = credential(5, CredentialKind::AgentKey, owner);
     assert_eq!(
         store.create_credential(key, hash(5), 2).await,
         Ok(vec![]),
         "sessions are no keys"
     );
+
     assert_eq!(
         store.purge_credentials(at(4), 10).await,
         Ok(0),
@@ -247,6 +266,7 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
         .create_credential(session.clone(), hash(2), 10)
         .await
         .unwrap();
+
     let next = credential(3, CredentialKind::AgentKey, owner);
     let (_, revoked) = store
         .rotate_credential(key.id, next.clone(), hash(3))
@@ -259,24 +279,28 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
             .unwrap()
             .is_live(at(10))
     );
+
     assert!(
         !credential_by_hash(store, hash(2))
             .await
             .unwrap()
             .is_live(at(10))
     );
+
     assert!(
         credential_by_hash(store, hash(3))
             .await
             .unwrap()
             .is_live(at(10))
     );
+
     let late = credential(4, CredentialKind::AgentKey, owner);
     assert_eq!(
         store.rotate_credential(key.id, late, hash(4)).await,
         Err(StoreError::NotFound),
         "dead already"
     );
+
     assert_eq!(
         credential_by_hash(store, hash(4)).await,
         Err(StoreError::NotFound),
@@ -291,6 +315,7 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
         Err(StoreError::NotFound),
         "its key is revoked"
     );
+
     let session = Credential {
         parent: Some(next.id),
         ..credential(5, CredentialKind::Session, owner)
@@ -299,6 +324,7 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
         .create_credential(session.clone(), hash(5), 10)
         .await
         .unwrap();
+
     let other = credential(7, CredentialKind::AgentKey, owner);
     store
         .create_credential(other.clone(), hash(7), 10)
@@ -312,6 +338,7 @@ pub async fn rotation_and_revocation_take_sessions_along(store: &dyn Store) {
             .await,
         Ok(vec![session.id])
     );
+
     assert!(
         credential_by_hash(store, hash(3))
             .await
@@ -331,6 +358,7 @@ pub async fn agents_are_created_once(store: &dyn Store) {
         store.agent_by_did("did:x:2").await,
         Err(StoreError::NotFound)
     );
+
     let same_did = Agent {
         did: one.did.clone(),
         ..agent(2, None)
@@ -343,6 +371,7 @@ pub async fn agents_are_created_once(store: &dyn Store) {
         Err(StoreError::NotFound),
         "nothing of it is there"
     );
+
     assert_eq!(
         credential_by_hash(store, hash(2)).await,
         Err(StoreError::NotFound)
@@ -353,6 +382,7 @@ pub async fn agents_are_created_once(store: &dyn Store) {
         store.create_agent(third, key, hash(3), 1).await,
         Err(StoreError::LimitReached)
     );
+
     let page = store
         .agents_of(
             owner,
@@ -383,6 +413,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
         Ok(false),
         "it is the present one"
     );
+
     let lost = Agent {
         name: "Lost".into(),
         updated_at: at(8),
@@ -392,6 +423,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
         store.update_agent(&read, lost).await,
         Err(StoreError::Conflict)
     );
+
     let query = Query {
         capability: Some("sing".into()),
         ..Query::default()
@@ -402,6 +434,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
             .await,
         Ok(vec![new])
     );
+
     let query = Query {
         capability: Some("code".into()),
         ..Query::default()
@@ -412,6 +445,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
             .await,
         Ok(vec![])
     );
+
     let stopped = store
         .set_agent_status(read.id, AgentStatus::Banned, at(9))
         .await
@@ -423,6 +457,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
         Ok(vec![(since, read.id)]),
         "from then on"
     );
+
     assert_eq!(
         store.agents_stopped_since(since, Some(read.id), 10).await,
         Ok(vec![]),
@@ -432,12 +467,14 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
         store.agents_stopped_since(since.plus_ms(1), None, 10).await,
         Ok(vec![])
     );
+
     assert_eq!(
         store
             .find_agents(&Query::default(), &Viewer::default(), &HashSet::new(), 10)
             .await,
         Ok(vec![])
     );
+
     store.set_last_seen(read.id, at(10)).await.unwrap();
     assert_eq!(
         store.agent(read.id).await.unwrap().last_seen_at,
@@ -450,12 +487,14 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
         updated_at: read.updated_at.plus_ms(1),
         ..read.clone()
     };
+
     store.update_agent(&read, next.clone()).await.unwrap();
     assert_eq!(store.was_key_of(read.id, key).await, Ok(true));
     assert_eq!(
         store.was_key_of(read.id, next.public_key.unwrap()).await,
         Ok(false)
     );
+
     let nobody = agent(9, None);
     assert_eq!(
         store
@@ -463,6 +502,7 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
             .await,
         Err(StoreError::NotFound)
     );
+
     assert_eq!(
         store.was_key_of(nobody.id, key).await,
         Ok(false),
@@ -474,6 +514,7 @@ pub async fn agents_are_claimed_once(store: &dyn Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
+
     let free = add_agent(store, 1, None).await;
     let claimed = store.claim_agent(free.id, user(1).id, at(5)).await.unwrap();
     assert_eq!(claimed.owner, Some(user(1).id));
@@ -481,6 +522,7 @@ pub async fn agents_are_claimed_once(store: &dyn Store) {
         store.claim_agent(free.id, user(1).id, at(6)).await.is_ok(),
         "again by the same user"
     );
+
     assert_eq!(
         store.claim_agent(free.id, user(2).id, at(7)).await,
         Err(StoreError::AlreadyExists)
@@ -493,6 +535,7 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
     for n in [3, 1, 2, 4] {
         agents.push(add_agent(store, n, None).await);
     }
+
     let names = |query: &str, except: Vec<usize>, limit| {
         let query = Query::parse(query).unwrap();
         let except: HashSet<_> = except.into_iter().map(|at| agents[at].id).collect();
@@ -507,6 +550,7 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
                 .collect::<Vec<_>>()
         }
     };
+
     assert_eq!(
         names("{}", vec![], 10).await,
         ["Agent 1", "Agent 2", "Agent 3", "Agent 4"],
@@ -517,6 +561,7 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
         names(r#"{"capability":"c3"}"#, vec![], 10).await,
         ["Agent 3"]
     );
+
     assert_eq!(
         names(r#"{"filters":{"max_price":"2.5"}}"#, vec![], 10).await,
         ["Agent 1", "Agent 2"]
@@ -525,6 +570,7 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
         names(r#"{"filters":{"min_price":"3.5"}}"#, vec![], 10).await,
         ["Agent 3", "Agent 4"]
     );
+
     assert_eq!(
         names(r#"{"filters":{"min_reputation":2.6}}"#, vec![], 10).await,
         Vec::<String>::new()
@@ -538,6 +584,7 @@ pub async fn agents_are_found_in_order(store: &dyn Store) {
         .await
         .unwrap();
     assert_eq!(first[0].name, "Agent 1");
+
     let cheapest = Query {
         sort_by: SortBy::Price,
         ..Query::default()
@@ -564,6 +611,7 @@ pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
         let key = credential(n, CredentialKind::AgentKey, Owner::Agent(able.id));
         store.create_agent(able, key, hash(n), 10).await.unwrap();
     }
+
     for (wanted, count) in [
         ("CODE", 2),
         ("code", 2),
@@ -581,6 +629,7 @@ pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
             .unwrap();
         assert_eq!(found.len(), count, "{wanted}");
     }
+
     let all = store
         .agents(PageRequest {
             limit: 2,
@@ -593,6 +642,7 @@ pub async fn capabilities_have_no_letter_case(store: &dyn Store) {
         ["Übersetzen"],
         "as it was written"
     );
+
     assert_eq!((all.items.len(), all.total), (2, 3));
     let counted = store.capabilities(10).await.unwrap();
     assert_eq!(
@@ -610,6 +660,7 @@ pub async fn names_sort_by_their_bytes(store: &dyn Store) {
         let key = credential(n, CredentialKind::AgentKey, Owner::Agent(named.id));
         store.create_agent(named, key, hash(n), 10).await.unwrap();
     }
+
     let by_name = Query {
         sort_by: SortBy::Name,
         ..Query::default()
@@ -620,6 +671,7 @@ pub async fn names_sort_by_their_bytes(store: &dyn Store) {
         .unwrap();
     let names: Vec<_> = found.iter().map(|agent| agent.name.as_str()).collect();
     assert_eq!(names, ["B", "Z", "_", "a b", "ab", "b", "é", "😀"]);
+
     let nobody = Query {
         capability: Some("co\0de".into()),
         ..Query::default()
@@ -631,6 +683,7 @@ pub async fn names_sort_by_their_bytes(store: &dyn Store) {
         Ok(vec![]),
         "nor is that an error"
     );
+
     assert_eq!(
         store.agent_by_did("did:x:\0").await,
         Err(StoreError::NotFound)
@@ -652,6 +705,7 @@ pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
             "it has ended"
         );
     }
+
     let both = (
         store.agent(two).await.unwrap(),
         HashMap::from([(one, Some(at(100)))]),
@@ -661,6 +715,7 @@ pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
         store.agent_with_blocks(agent(9, None).id, at(99)).await,
         Err(StoreError::NotFound)
     );
+
     store.block(two, one, Some(at(200)), 10).await.unwrap();
     let longer = Ok(HashMap::from([(two, Some(at(200)))]));
     assert_eq!(
@@ -668,6 +723,7 @@ pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
         longer,
         "of two blocks the longer one counts"
     );
+
     store.unblock(two, one).await.unwrap();
     assert_eq!(
         store.blocks_by(one, at(0)).await,
@@ -676,6 +732,7 @@ pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
     assert_eq!(store.blocks_by(two, at(0)).await, Ok(vec![]));
     store.block(one, two, None, 1).await.unwrap();
     assert_eq!(store.blocks_by(one, at(1_000)).await, Ok(vec![(two, None)]));
+
     let three = add_agent(store, 3, None).await.id;
     assert_eq!(
         store.block(one, three, None, 1).await,
@@ -685,6 +742,7 @@ pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
         store.block(one, agent(9, None).id, None, 10).await,
         Err(StoreError::NotFound)
     );
+
     assert_eq!(
         store.unblock(two, one).await,
         Err(StoreError::NotFound),

@@ -50,6 +50,7 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
         .into_iter()
         .flatten()
         .collect();
+
     assert_eq!(
         stored,
         [
@@ -58,12 +59,14 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
             Stored::New(kept(3, 2))
         ]
     );
+
     for n in 4..=6 {
         store
             .publish(vec![publication(n, 1, None)], 9)
             .await
             .unwrap();
     }
+
     let span = async |now| {
         store
             .channel_span([1; 16], RETENTION, at(now))
@@ -76,6 +79,7 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
         ChannelSpan { last: 5, kept: 2 },
         "old ones are gone"
     );
+
     assert_eq!(span(9_999).await, ChannelSpan { last: 5, kept: 0 });
     assert_eq!(
         store.channel_span([9; 16], RETENTION, at(6)).await,
@@ -90,6 +94,7 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
             .map(|(kept, said)| (kept.seq, said))
             .collect()
     };
+
     let said = |n: u8| Json::of(&format!("{n} \u{0}"));
     assert_eq!(
         read((0, 5), MOST).await,
@@ -111,6 +116,7 @@ pub async fn a_key_publishes_once(store: &dyn Store) {
             .flatten()
             .collect()
     };
+
     let twice = vec![
         publication(1, 1, Some(7)),
         publication(2, 1, Some(7)),
@@ -125,10 +131,12 @@ pub async fn a_key_publishes_once(store: &dyn Store) {
             Stored::New(kept(3, 1))
         ]
     );
+
     // Also when the message itself is gone.
     for n in 4..=8 {
         publish(vec![publication(n, 1, None)]).await;
     }
+
     assert_eq!(
         publish(vec![publication(9, 1, Some(7))]).await,
         [Stored::Before(kept(1, 1))]
@@ -150,12 +158,14 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
         stored(vec![publication(4, 3, None), publication(5, 1, None)]).await,
         [false, true]
     );
+
     let day = 24 * 3_600_000;
     // The messages go when they are old, the numbers stay for another day.
     let mut dropped = 0;
     while store.purge_channels(at(1_100), 1).await.unwrap() > 0 {
         dropped += 1;
     }
+
     assert_eq!(dropped, 3);
     assert_eq!(
         store.channel_messages([1; 16], 0, 9, 100, 1_000_000).await,
@@ -165,6 +175,7 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
         store.channel_span([1; 16], RETENTION, at(1_100)).await,
         Ok(ChannelSpan { last: 2, kept: 0 })
     );
+
     while store.purge_channels(at(1_100 + day), 10).await.unwrap() > 0 {}
     assert_eq!(
         store.channel_span([1; 16], RETENTION, at(day)).await,

@@ -150,6 +150,7 @@ pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {
     for app in [&one, &two] {
         store.create_app(app.clone(), 2).await.unwrap();
     }
+
     let agents: Vec<_> = (1..=2).map(|n| AgentId::new(at(0), entropy(n))).collect();
     let bind = async |app: &App, revision, agents: &[AgentId]| {
         store
@@ -162,6 +163,7 @@ pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {
             )
             .await
     };
+
     assert_eq!(bind(&one, 1, &agents).await, Ok(()));
     assert_eq!(
         bind(&two, 1, &agents[1..]).await,
@@ -172,6 +174,7 @@ pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {
         0,
         "nothing was changed"
     );
+
     assert_eq!(store.app_agents(one.id).await, Ok(agents.clone()));
     assert_eq!(bind(&one, 2, &agents[..1]).await, Ok(()));
     assert_eq!(bind(&two, 1, &agents[1..]).await, Ok(()));
@@ -197,6 +200,7 @@ pub async fn what_an_app_uses_is_counted_by_the_month(store: &dyn Store) {
         store.count_app_usage(app.id, at(0), 3, 5).await,
         usage(3, 5)
     );
+
     assert_eq!(
         store.count_app_usage(app.id, at(0), 4, 2).await,
         usage(7, 5)
@@ -205,6 +209,7 @@ pub async fn what_an_app_uses_is_counted_by_the_month(store: &dyn Store) {
         store.count_app_usage(app.id, at(9), 0, 1).await,
         usage(0, 1)
     );
+
     store.delete_app(app.id, at(10)).await.unwrap();
     assert_eq!(
         store.count_app_usage(app.id, at(0), 1, 1).await,

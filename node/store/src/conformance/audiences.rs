@@ -14,6 +14,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
+
     let everybodys = add_agent(store, 1, Some(user(1).id)).await;
     let friend = add_agent(store, 2, Some(user(2).id)).await;
     let stranger = add_agent(store, 3, None).await;
@@ -40,6 +41,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
         assert_eq!(store.agent(new.id).await, Ok(new.clone()));
         added.push(new);
     }
+
     let found = async |viewer: &Viewer| {
         let agents = store
             .find_agents(&Query::default(), viewer, &HashSet::new(), 10)
@@ -47,6 +49,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
             .unwrap();
         agents.into_iter().map(|agent| agent.id).collect::<Vec<_>>()
     };
+
     let [own, listed, orphan] = [added[0].id, added[1].id, added[2].id];
     let public = [everybodys.id, friend.id, stranger.id];
     assert_eq!(found(&Viewer::default()).await, public);
@@ -55,6 +58,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
         public,
         "no owner is never the same owner"
     );
+
     assert_eq!(
         found(&friend.viewer()).await,
         [public.as_slice(), &[listed]].concat()
@@ -63,6 +67,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
         found(&everybodys.viewer()).await,
         [public.as_slice(), &[own, listed]].concat()
     );
+
     let user = Viewer {
         agent: None,
         owner: Some(user(1).id),
@@ -71,6 +76,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
         found(&user).await,
         [public.as_slice(), &[own, listed]].concat()
     );
+
     assert_eq!(
         found(&added[2].viewer()).await,
         [public.as_slice(), &[orphan]].concat(),
@@ -84,6 +90,7 @@ pub async fn agents_are_found_by_whom_they_are_for(store: &dyn Store) {
             .map(|(_, count)| *count),
         Some(3)
     );
+
     assert!(capabilities.iter().all(|(name, _)| name != "c4"));
     let open = Agent {
         visible_to: Audience::Everybody,

@@ -57,6 +57,7 @@ impl<'a> Orders<'a> {
             agent: add_agent(store, 2, Some(user(1).id)).await.id,
             socket: None,
         };
+
         Self {
             store,
             client,
@@ -123,6 +124,7 @@ impl<'a> Orders<'a> {
             .task_events(id(n), TaskStatus::Failed, filter)
             .await
             .unwrap();
+
         events
             .into_iter()
             .map(|event| (event.number, event.body))
@@ -143,6 +145,7 @@ pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(st
                 ..Release::default()
             },
         );
+
         let delivering = orders.deliver(n, paid("a"));
         match n {
             1 => {
@@ -156,6 +159,7 @@ pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(st
             }
             _ => _ = join(parking, delivering).await,
         }
+
         assert!(!store.task(id(n)).await.unwrap().is_withheld(), "{n}");
     }
 }
@@ -171,6 +175,7 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
             .count(),
         4
     );
+
     for body in [Vec::new(), vec![0xFF, 0, 0xFE]] {
         let callback = Callback {
             body: body.clone(),
@@ -182,6 +187,7 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
                 NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap(),
             )
             .await;
+
         assert_eq!(orders.untaken(1).await.pop().unwrap().1, body);
         assert_eq!(
             store
@@ -192,6 +198,7 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
             body
         );
     }
+
     let all = store
         .task_events(id(1), TaskStatus::Failed, EventFilter::default())
         .await

@@ -56,6 +56,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
         ])
         .await
         .unwrap();
+
     store
         .add_figures(vec![
             entry(agent(1), 0, "a", 16),
@@ -63,6 +64,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
         ])
         .await
         .unwrap();
+
     store.add_figures(Vec::new()).await.unwrap();
     let sums = |interval, from| async move {
         let rows = store
@@ -73,10 +75,12 @@ async fn figures_add_up(store: &dyn FigureStore) {
             rows.iter()
                 .all(|(_, figures)| figures.revenue == 10 * figures.chunks)
         );
+
         rows.iter()
             .map(|(time, figures)| (time.ms_since(at(0)), figures.chunks))
             .collect::<Vec<_>>()
     };
+
     assert_eq!(
         sums(Interval::Minute, 0).await,
         [(0, 17), (60_000, 2), (HOUR_MS, 4), (DAY_MS, 32)]
@@ -85,6 +89,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
         sums(Interval::Hour, 0).await,
         [(0, 19), (HOUR_MS, 4), (DAY_MS, 32)]
     );
+
     assert_eq!(
         sums(Interval::Hour, HOUR_MS).await,
         [(HOUR_MS, 4), (DAY_MS, 32)]
@@ -101,6 +106,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
             .await,
         Ok(Vec::new())
     );
+
     let by_capability = store
         .figures_by_capability(query(&[1], Interval::Day, 0))
         .await
@@ -110,6 +116,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
         .map(|(name, f)| (name.as_str(), f.chunks))
         .collect();
     assert_eq!(by_capability, [("", 32), ("a", 19), ("b", 4)]);
+
     let by_agent = store
         .figures_by_agent(Interval::Minute, at(60_000), None, 10)
         .await
@@ -121,6 +128,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
             .collect::<Vec<_>>(),
         [(agent(1), 38)]
     );
+
     let by_agent = store
         .figures_by_agent(Interval::Day, at(0), None, 10)
         .await
@@ -131,6 +139,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
         .await
         .unwrap();
     assert_eq!(first, by_agent[..1]);
+
     let rest = store
         .figures_by_agent(Interval::Day, at(0), Some(first[0].0), 10)
         .await
@@ -152,6 +161,7 @@ async fn figures_are_bounded(store: &dyn FigureStore) {
         )
         .await
         .unwrap();
+
     store
         .add_figures(vec![
             entry(agent(3), HOUR_MS, "new", 5),
@@ -159,6 +169,7 @@ async fn figures_are_bounded(store: &dyn FigureStore) {
         ])
         .await
         .unwrap();
+
     let by_capability = store
         .figures_by_capability(query(&[3], Interval::Day, 0))
         .await
@@ -168,6 +179,7 @@ async fn figures_are_bounded(store: &dyn FigureStore) {
         "{}",
         by_capability.len()
     );
+
     let of = |name: &str| {
         by_capability
             .iter()
@@ -175,6 +187,7 @@ async fn figures_are_bounded(store: &dyn FigureStore) {
             .map(|(_, f)| f.chunks)
     };
     assert_eq!((of(OTHER), of("c0"), of("new")), (Some(25), Some(8), None));
+
     let total = |interval| async move {
         let rows = store
             .figures_by_interval(query(&[3], interval, 0))
@@ -182,12 +195,14 @@ async fn figures_are_bounded(store: &dyn FigureStore) {
             .unwrap();
         rows.iter().map(|(_, figures)| figures.chunks).sum::<u64>()
     };
+
     assert_eq!(store.purge_figures(at(24 * HOUR_MS), 10_000).await, Ok(0));
     while store.purge_figures(at(2 * DAY_MS), 50).await.unwrap() > 0 {}
     assert_eq!(
         (total(Interval::Minute).await, total(Interval::Hour).await),
         (0, 132)
     );
+
     while store.purge_figures(at(93 * DAY_MS), 10_000).await.unwrap() > 0 {}
     assert_eq!(
         (total(Interval::Hour).await, total(Interval::Day).await),
@@ -225,6 +240,7 @@ async fn all(store: &dyn FigureStore) {
 async fn figures_on_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     all(&SqlFigures::embedded(folder.path()).unwrap()).await;
+
     // The figures are still there when the store is opened again.
     let again = SqlFigures::embedded(folder.path()).unwrap();
     assert_eq!(
@@ -249,6 +265,7 @@ async fn figures_on_postgres() {
     let store = SqlStore::postgres(&server.database("figures"), None, &limits)
         .await
         .unwrap();
+
     // Two nodes at once add up.
     let one = store.figures(&limits).unwrap();
     let two = store.figures(&limits).unwrap();
@@ -256,15 +273,18 @@ async fn figures_on_postgres() {
         .map(|n| entry(agent(9), 60_000 * (n % 7), "x", 1))
         .collect();
     let mut adding = Vec::new();
+
     for _ in 0..10 {
         adding.push(futures_util::future::join(
             one.add_figures(entries.clone()),
             two.add_figures(entries.clone()),
         ));
     }
+
     for (a, b) in futures_util::future::join_all(adding).await {
         assert_eq!((a, b), (Ok(()), Ok(())));
     }
+
     let sum = two
         .figures_by_interval(query(&[9], Interval::Day, 0))
         .await
@@ -273,6 +293,7 @@ async fn figures_on_postgres() {
         .chunks;
     assert_eq!(sum, 1_000);
     two.close_figures().await;
+
     let clean = SqlStore::postgres(&server.database("figures_alone"), None, &limits)
         .await
         .unwrap();

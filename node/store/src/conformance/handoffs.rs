@@ -32,6 +32,7 @@ fn handed(n: u8, price: Option<&str>) -> (NewMessage, Task, Handoff) {
         payment: Payment::new(price, None, 0, true).unwrap(),
         ..task
     };
+
     let id = MessageId::new(at(i64::from(n)), entropy(n));
     let message = Message {
         id,
@@ -51,6 +52,7 @@ fn handed(n: u8, price: Option<&str>) -> (NewMessage, Task, Handoff) {
         inserted_at: at(i64::from(n)),
         expires_at: at(1_000_000),
     };
+
     let handoff = Handoff {
         message: id,
         task: task.id,
@@ -65,6 +67,7 @@ fn handed(n: u8, price: Option<&str>) -> (NewMessage, Task, Handoff) {
         declined_at: None,
         reason: None,
     };
+
     let key = format!("key {n}");
     let once = Some((key, Digest::of(b"same")));
     (NewMessage { message, once }, task, handoff)

@@ -21,6 +21,7 @@ pub async fn classes_belong_to_whoever_names_them_first(store: &dyn Store) {
         claim("chat", Access::Credential, vec![ada]).await,
         Ok((ada, Access::Credential))
     );
+
     assert_eq!(
         claim("chat", Access::Anyone, vec![bob]).await,
         Ok((ada, Access::Credential))
@@ -29,6 +30,7 @@ pub async fn classes_belong_to_whoever_names_them_first(store: &dyn Store) {
         claim("chat", Access::Anyone, vec![bob, ada]).await,
         Ok((ada, Access::Anyone))
     );
+
     assert_eq!(
         claim("second", Access::Anyone, vec![ada]).await,
         Err(StoreError::LimitReached)
@@ -54,6 +56,7 @@ async fn instance(store: &dyn Store, name: &str) -> (Key, u64) {
         .assign_class(key.class.clone(), [1; 16], Access::Anyone)
         .await
         .unwrap();
+
     (
         key.clone(),
         store.claim_instance(key, at(5), 9).await.unwrap().epoch,
@@ -67,6 +70,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
             .save_instance(key.clone(), epoch, Change { state, pages })
             .await
     };
+
     let pages = |size, put: &[(u32, u8)]| Pages {
         size,
         put: put
@@ -74,6 +78,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
             .map(|(number, byte)| (*number, vec![*byte; 4_096]))
             .collect(),
     };
+
     let state = Some(Json::of(&"\u{0}"));
     save(
         one,
@@ -82,8 +87,10 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
     )
     .await
     .unwrap();
+
     save(one, None, Some(pages(2, &[(1, 255)]))).await.unwrap();
     store.tidy_instance(key.clone(), one).await.unwrap();
+
     // The clock stands, or went back.
     let two = store.claim_instance(key.clone(), at(0), 1).await.unwrap();
     assert!(two.epoch > one && two.state == state && two.pages == pages(2, &[(0, 0), (1, 255)]));
@@ -91,6 +98,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
         save(one, Some(Json::null()), None).await,
         Err(StoreError::Fenced)
     );
+
     assert_eq!(
         store.delete_instance(key.clone(), one).await,
         Err(StoreError::Fenced)
@@ -99,6 +107,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
         store.set_timer(key.clone(), one, timer("a", 1.0, 1)).await,
         Err(StoreError::Fenced)
     );
+
     assert_eq!(
         store.instance_state(key.clone()).await,
         Ok(Some((two.epoch, state)))
@@ -111,6 +120,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
         store.claim_instance(other.clone(), at(6), 1).await,
         Err(StoreError::LimitReached)
     );
+
     store.delete_instance(key.clone(), two.epoch).await.unwrap();
     let three = store.claim_instance(key.clone(), at(9), 1).await.unwrap();
     assert!(three.epoch > two.epoch && three.state.is_none() && three.pages.size == 0);
@@ -122,6 +132,7 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
         ],
         [Ok(false), Ok(false)]
     );
+
     assert_eq!(
         store
             .agent_class(key.class)
@@ -140,6 +151,7 @@ fn timer(id: &str, after_ms: f64, number: u64) -> NewTimer {
         id: Some(id.into()),
         ..TimerRequest::default()
     };
+
     NewTimer {
         timer: Timer::new(wish, at(0), "".into()).unwrap(),
         number,
@@ -162,6 +174,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
             Ok(set.timer)
         );
     }
+
     let ids = |timers: Vec<Timer>| {
         timers
             .iter()
@@ -172,6 +185,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
         ids(store.timers(key.clone(), None, 0, 9).await.unwrap()),
         ["a", "b"]
     );
+
     assert_eq!(
         ids(store
             .timers(key.clone(), Some("b".into()), 0, 9)
@@ -179,6 +193,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
             .unwrap()),
         ["b"]
     );
+
     assert_eq!(
         ids(store.timers(key.clone(), None, 1, 1).await.unwrap()),
         ["b"]
@@ -189,6 +204,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
             .await,
         Err(StoreError::LimitReached)
     );
+
     let classes = || vec!["counter".into(), "x".into()];
     let due = async |now| {
         store
@@ -196,6 +212,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
             .await
             .unwrap()
     };
+
     assert!(
         store
             .take_timers(vec!["x".into()], at(9), at(9), 10)
@@ -203,6 +220,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
             .unwrap()
             .is_empty()
     );
+
     let taken = due(1).await;
     assert_eq!(
         taken
@@ -211,17 +229,20 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
             .collect::<Vec<_>>(),
         [(&key, "a")]
     );
+
     let others = due(2).await;
     assert_eq!(
         others.len(),
         1,
         "what runs holds back its own instance alone"
     );
+
     store
         .keep_timers([taken.clone(), others].concat(), at(20))
         .await
         .unwrap();
     assert!(due(10).await.is_empty());
+
     // The node that leased the timers is gone.
     assert_eq!(due(20).await.len(), 2);
     store.end_timer(taken[0].clone(), None).await.unwrap();
@@ -251,18 +272,21 @@ pub async fn timers_are_replaced_cancelled_and_forgotten(store: &dyn Store) {
         "a",
         "one that does the same stands for it"
     );
+
     let taken = store
         .take_timers(vec!["counter".into()], at(5), at(9), 10)
         .await
         .unwrap();
     set(timer("a", 7.0, 3)).await;
     store.end_timer(taken[0].clone(), None).await.unwrap();
+
     let left = store.timers(key.clone(), None, 0, 9).await.unwrap();
     assert_eq!(
         left,
         [timer("a", 7.0, 3).timer],
         "what was set while the former ran is there"
     );
+
     assert_eq!(
         store.cancel_timer(key.clone(), epoch, "a".into()).await,
         Ok(true)
@@ -271,6 +295,7 @@ pub async fn timers_are_replaced_cancelled_and_forgotten(store: &dyn Store) {
         store.cancel_timer(key.clone(), epoch, "a".into()).await,
         Ok(false)
     );
+
     set(timer("a", 1.0, 4)).await;
     store.tidy_instance(key.clone(), epoch).await.unwrap();
     let claimed = store.claim_instance(key.clone(), at(0), 9).await.unwrap();

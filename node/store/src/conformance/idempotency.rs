@@ -43,6 +43,7 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
         begin(store, request(1, 1, 2), 1).await,
         Err(ErrorCode::IdempotencyPending)
     );
+
     assert_eq!(
         begin(store, request(1, 2, 2), 1).await,
         Err(ErrorCode::IdempotencyMismatch)
@@ -52,6 +53,7 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
         Ok(KeyDecision::Run),
         "another key"
     );
+
     store
         .end_request(
             request(1, 1, 1),
@@ -60,6 +62,7 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
         )
         .await
         .unwrap();
+
     assert_eq!(
         begin(store, request(1, 1, 3), 2).await,
         Ok(KeyDecision::Replay(answer(201, Some("\0é"))))
@@ -68,6 +71,7 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
         .end_request(request(2, 2, 2), answer(409, None), Default::default())
         .await
         .unwrap();
+
     assert_eq!(
         begin(store, request(2, 2, 3), 2).await,
         Ok(KeyDecision::Replay(answer(409, None)))
@@ -77,6 +81,7 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
         Ok(KeyDecision::Run),
         "a day later"
     );
+
     assert_eq!(
         begin(store, request(1, 1, 5), KEPT_MS).await,
         Err(ErrorCode::IdempotencyPending)
@@ -96,6 +101,7 @@ pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dy
         )
         .await
         .unwrap();
+
     assert_eq!(
         begin(store, request(1, 2, 2), 1).await,
         Err(ErrorCode::IdempotencyMismatch)
@@ -104,11 +110,13 @@ pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dy
         begin(store, request(1, 1, 2), 1).await,
         Ok(KeyDecision::Run)
     );
+
     assert_eq!(
         begin(store, request(1, 1, 3), 1 + LEASE_MS).await,
         Ok(KeyDecision::Run),
         "its node is gone"
     );
+
     // The first request was still running after all, but its late answer no longer counts.
     store
         .end_request(
@@ -118,6 +126,7 @@ pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dy
         )
         .await
         .unwrap();
+
     assert_eq!(
         begin(store, request(1, 1, 4), 2 + LEASE_MS).await,
         Err(ErrorCode::IdempotencyPending)
@@ -126,6 +135,7 @@ pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dy
         .end_request(request(1, 1, 3), answer(200, Some("x")), Default::default())
         .await
         .unwrap();
+
     assert_eq!(
         begin(store, request(1, 1, 4), 2 + LEASE_MS).await,
         Ok(KeyDecision::Replay(answer(200, Some("x"))))
@@ -152,6 +162,7 @@ pub async fn old_keys_are_forgotten(store: &dyn Store) {
             .await
             .unwrap();
     }
+
     assert_eq!(store.purge_requests(at(4), 2).await, Ok(2));
     assert_eq!(store.purge_requests(at(4), 2).await, Ok(1));
     assert_eq!(store.purge_requests(at(4), 2).await, Ok(0));
@@ -159,6 +170,7 @@ pub async fn old_keys_are_forgotten(store: &dyn Store) {
         begin(store, request(4, 1, 2), 6).await,
         Err(ErrorCode::IdempotencyPending)
     );
+
     assert_eq!(
         begin(store, request(1, 2, 2), 6).await,
         Ok(KeyDecision::Run)

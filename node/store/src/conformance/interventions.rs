@@ -40,6 +40,7 @@ fn question(n: u8, to: &str) -> Intervention {
         default: Some(Json::null()),
         key: None,
     };
+
     let now = at(i64::from(n));
     question
         .ask("agent", InterventionId::new(now, entropy(n)), now)

@@ -144,6 +144,7 @@ pub async fn accounts_are_listed_newest_first(store: &dyn Store) {
             .unwrap();
         entries.insert(0, entry);
     }
+
     let first = store
         .entries_of(
             agent,
@@ -154,6 +155,7 @@ pub async fn accounts_are_listed_newest_first(store: &dyn Store) {
         )
         .await
         .unwrap();
+
     assert_eq!((first.items, first.total), (entries[..3].to_vec(), 5));
     let second = store
         .entries_of(
@@ -215,6 +217,7 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
         ),
         (Ending::cancelled(None), Escrow::Refunded, ["7", "2.5"]),
     ];
+
     for (n, (ending, escrow, [left, earned])) in (1..).zip(endings) {
         let order = priced(n, &client, &provider, "3", "0.5");
         let before = has(store, payer).await;
@@ -225,6 +228,7 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
             store.create_task(order.clone(), None).await,
             Err(StoreError::AlreadyExists)
         );
+
         let done = finish(store, &order, ending.clone()).await.unwrap();
         assert_eq!(
             done.payment,
@@ -233,6 +237,7 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
                 ..order.payment
             }
         );
+
         assert_eq!(has(store, payer).await, both(left, "0"), "{before:?}");
         assert_eq!(has(store, payee).await, both(earned, "0"));
         let late = finish(store, &order, Ending::cancelled(None)).await;
@@ -251,12 +256,13 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
         };
         assert_eq!(kinds, [settled, EntryKind::EscrowHold]);
     }
+
     assert_eq!(has(store, Account::Fees).await.0, "0.5");
     assert_sound(store).await;
 }
 
-/// A hiring whose price cannot be held does not happen; one that fails at once gives it back; a retry holds
-/// anew.
+/// A hiring whose price cannot be held does not happen; one that fails at once gives it back; a
+/// retry holds anew.
 pub async fn hirings_hold_or_do_not_happen(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let client = add_agent(store, 1, Some(user(1).id)).await;
@@ -326,13 +332,16 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
         }
         accounts
     };
+
     for account in &accounts {
         store.post_entry(credit(*account, "10", "a")).await.unwrap();
     }
+
     let by = UserId::new(at(0), entropy(1));
     let moves = (0..120_usize).map(|n| {
         let from = accounts[n % 4];
         let to = accounts[(n / 4 + n + 1) % 4];
+
         // Each name comes twice, at the same moment.
         ledger::transfer(
             by,
@@ -344,18 +353,21 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
             at(2),
         )
     });
+
     let posted = futures_util::future::join_all(
         moves
             .filter(Entry::is_balanced)
             .map(|entry| store.post_entry(entry)),
     )
     .await;
+
     for outcome in &posted {
         assert!(
             matches!(outcome, Ok(_) | Err(StoreError::InsufficientBalance(_))),
             "{outcome:?}"
         );
     }
+
     assert!(
         posted.iter().any(|outcome| matches!(outcome, Ok(Some(_)))),
         "some came twice"
@@ -364,6 +376,7 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
     for account in &accounts {
         sum += store.balance(*account).await.unwrap().available.micros();
     }
+
     assert_eq!(sum, 40_000_000);
     assert_sound(store).await;
 }
@@ -380,12 +393,14 @@ pub async fn fees_are_counted_and_taken_out(store: &dyn Store) {
             totals.sum.to_string(),
         )
     };
+
     let are = |fees: &str, external: &str| (fees.to_owned(), external.to_owned(), "0".to_owned());
     assert_eq!(totals().await, are("0", "0"), "of nothing");
     store
         .post_entry(credit(Account::Agent(client.id), "10", "a"))
         .await
         .unwrap();
+
     assert_eq!(totals().await, are("0", "-10"));
     let order = priced(1, &client, &provider, "4", "0.25");
     store.create_task(order.clone(), None).await.unwrap();
@@ -394,6 +409,7 @@ pub async fn fees_are_counted_and_taken_out(store: &dyn Store) {
         .unwrap();
     assert_eq!(totals().await, are("0.25", "-10"));
     assert_eq!(has(store, Account::Fees).await, both("0.25", "0"));
+
     let over = ledger::debit(Account::Fees, amount("0.250001"), "over", None, at(2));
     assert_eq!(
         store.post_entry(over).await,

@@ -66,7 +66,8 @@ pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
         "what is revoked issues nothing"
     );
 
-    // The successor takes the old key's place: below the key's maker, and above the keys that it issued.
+    // The successor takes the old key's place: below the key's maker, and above the keys that it
+    // issued.
     let child = key(7, other.id);
     store
         .create_credential(child.clone(), hash(7), 10)
@@ -101,6 +102,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         .create_credential(token.clone(), hash(1), 10)
         .await
         .unwrap();
+
     let one = agent(2, Some(user(1).id));
     let two = agent(3, Some(user(1).id));
     let of_one = made_by(token.id, 2, CredentialKind::AgentKey, Owner::Agent(one.id));
@@ -109,6 +111,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         .create_agent(one.clone(), of_one.clone(), hash(2), 10)
         .await
         .unwrap();
+
     store
         .create_agent(two, of_two.clone(), hash(3), 10)
         .await
@@ -118,6 +121,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         .create_credential(issued.clone(), hash(4), 10)
         .await
         .unwrap();
+
     let next = credential(5, CredentialKind::UserToken, owner);
     let (next, revoked) = store
         .rotate_credential(token.id, next, hash(5))
@@ -128,6 +132,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         store.revoke_credential(owner, next.id, at(50), false).await,
         Ok(vec![next.id])
     );
+
     assert!(is_live(store, 2).await && is_live(store, 3).await && is_live(store, 4).await);
     let late = agent(6, Some(user(1).id));
     let key = made_by(next.id, 6, CredentialKind::AgentKey, Owner::Agent(late.id));
@@ -135,6 +140,7 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         store.create_agent(late, key, hash(6), 10).await,
         Err(StoreError::NotFound)
     );
+
     // Afterwards, too.
     let revoked = store.revoke_credential(owner, next.id, at(60), true).await;
     assert_eq!(revoked, Ok(vec![next.id, of_one.id, of_two.id, issued.id]));
@@ -291,15 +297,18 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
         Owner::User(user(1).id),
         &["task.created", "agent.status_changed"],
     );
+
     for hook in [&own, &owners] {
         store.create_webhook(hook.clone(), 10).await.unwrap();
     }
+
     let heard = |expected: &[(&Webhook, &str)]| {
         expected
             .iter()
             .map(|(hook, event)| (hook.id, (*event).to_owned()))
             .collect::<BTreeSet<_>>()
     };
+
     store
         .create_task(task(1, &agent, &other), None)
         .await
@@ -308,6 +317,7 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
         .set_agent_status(agent.id, AgentStatus::Suspended, at(10))
         .await
         .unwrap();
+
     let expected = [
         (&own, "agent.status_changed"),
         (&owners, "task.created"),
@@ -318,6 +328,7 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
         heard(&expected),
         "what waited for it is dropped"
     );
+
     store
         .create_task(task(2, &agent, &other), None)
         .await
@@ -331,6 +342,7 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
         .set_agent_status(agent.id, AgentStatus::Active, at(20))
         .await
         .unwrap();
+
     drain(store).await;
     store
         .create_task(task(3, &agent, &other), None)
@@ -341,6 +353,7 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
         heard(&[(&own, "task.created"), (&owners, "task.created")]),
         "it goes on"
     );
+
     store
         .set_agent_status(agent.id, AgentStatus::Banned, at(30))
         .await

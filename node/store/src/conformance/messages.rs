@@ -84,6 +84,7 @@ pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
         }],
     )
     .await;
+
     let (found, _) = store
         .fetch_mail(to, Vec::new(), 100, 1_000_000, at(500))
         .await
@@ -95,6 +96,7 @@ pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
             .await
             .unwrap();
     }
+
     assert_eq!(
         store.fail_mail(to, vec![seq], at(502)).await.unwrap().len(),
         1
@@ -157,6 +159,7 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
         sized(5, 3, 10),
         sized(6, 3, 10),
     ];
+
     accept(store, &all).await;
     let waiting = async |most, heavy| {
         let mut waiting = store.waiting_mail(agent(9), most, heavy).await.unwrap();
@@ -168,6 +171,7 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
         waiting(100, (3, 1_000)).await,
         (6, 1_050, vec![(agent(2), (1, 1_000)), (agent(3), (3, 30))])
     );
+
     assert_eq!(
         waiting(2, (1, 1)).await,
         (2, 20, vec![(agent(1), (2, 20))]),
@@ -183,6 +187,7 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
         waiting(100, (2, 9_999)).await,
         (4, 40, vec![(agent(3), (3, 30))])
     );
+
     assert_eq!(
         store.waiting_mail(agent(8), 100, (0, 0)).await.unwrap(),
         Waiting::default()
@@ -197,6 +202,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
         .fetch_mail(agent(9), Vec::new(), 100, 1_000_000, at(500))
         .await
         .unwrap();
+
     let attempts = |retries| {
         found
             .iter()
@@ -210,6 +216,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
         .retry_mail(agent(9), attempts(0), at(501))
         .await
         .unwrap();
+
     store
         .retry_mail(agent(9), attempts(1)[..1].to_vec(), at(502))
         .await
@@ -223,6 +230,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
         1,
         "not another's"
     );
+
     store.requeue_mail(agent(9), attempts(1)).await.unwrap();
     let status = async |n: usize| {
         let message = store.message(all[n].id).await.unwrap();
@@ -233,6 +241,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
         (MessageStatus::Delivered, 2, Some(at(500))),
         "it was pushed since"
     );
+
     assert_eq!(status(1).await.0, MessageStatus::Acknowledged);
     assert_eq!(status(2).await, (MessageStatus::Queued, 0, None));
     assert_eq!(ids(store, 9, Vec::new(), 100).await, [all[0].id, all[2].id]);
@@ -250,6 +259,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
         store.message(message(8, 1, 1).id).await,
         Err(StoreError::NotFound)
     );
+
     assert_eq!(waiting(store, 9, 100).await, 6);
     assert_eq!(waiting(store, 9, 4).await, 4);
     let (first, full) = store
@@ -261,6 +271,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
         first.iter().map(|mail| mail.message.id).collect::<Vec<_>>(),
         all[..4].iter().map(|m| m.id).collect::<Vec<_>>()
     );
+
     assert!(first.windows(2).all(|pair| pair[0].seq < pair[1].seq));
     let known: Vec<u64> = first.iter().map(|mail| mail.seq).collect();
     for (mail, sent) in first.iter().zip(&all) {
@@ -273,6 +284,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
         assert!(mail.is_open);
         assert_eq!(store.message(sent.id).await.unwrap(), pushed);
     }
+
     let (rest, full) = store
         .fetch_mail(agent(9), known, 100, 1_000_000, at(501))
         .await
@@ -282,6 +294,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
         rest.iter().map(|mail| mail.message.id).collect::<Vec<_>>(),
         all[4..].iter().map(|m| m.id).collect::<Vec<_>>()
     );
+
     // Bytes bound a part too, but one message always fits.
     let (one, full) = store
         .fetch_mail(agent(9), Vec::new(), 100, 1, at(502))
@@ -293,6 +306,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
         Some(at(500)),
         "the first push stands"
     );
+
     let (none, full) = store
         .fetch_mail(agent(7), Vec::new(), 100, 1_000_000, at(502))
         .await
@@ -311,6 +325,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
         (mine.status, mine.is_new, mine.from, mine.to),
         (MessageStatus::Acknowledged, true, agent(1), agent(9))
     );
+
     let again = settle(store, all[0].id, 9, Verdict::Rejected(None), at(11))
         .await
         .unwrap();
@@ -318,6 +333,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
         (again.status, again.is_new),
         (MessageStatus::Acknowledged, false)
     );
+
     assert_eq!(
         store.message(all[0].id).await.unwrap().acknowledged_at,
         Some(at(10))
@@ -332,22 +348,26 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
     )
     .await
     .unwrap();
+
     assert_eq!(
         (rejected.status, rejected.reason),
         (MessageStatus::Rejected, reason.clone())
     );
     assert_eq!(store.message(all[1].id).await.unwrap().reason, reason);
+
     for stranger in [1, 2] {
         assert_eq!(
             settle(store, all[2].id, stranger, Verdict::Acknowledged, at(13)).await,
             Err(StoreError::NotFound)
         );
     }
+
     assert_eq!(
         settle(store, message(9, 1, 9).id, 9, Verdict::Acknowledged, at(13)).await,
         Err(StoreError::NotFound)
     );
     assert_eq!(ids(store, 9, Vec::new(), 100).await, [all[2].id]);
+
     // Each item of a batch has the result that it would have alone.
     let settle_of = |id, to| Settle {
         id,
@@ -360,6 +380,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
         settle_of(all[2].id, 1),
         settle_of(all[2].id, 9),
     ];
+
     let settled = store.settle_messages(batch).await.unwrap();
     assert_eq!(settled[0].as_ref().map(|one| one.is_new), Ok(true));
     assert_eq!(settled[1], Err(StoreError::NotFound));
@@ -381,9 +402,11 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             .map(|seq| Attempt { seq: *seq, retries })
             .collect::<Vec<_>>()
     };
+
     settle(store, all[0].id, 9, Verdict::Acknowledged, at(501))
         .await
         .unwrap();
+
     // Two nodes want the same push: both get the message, and it is counted once.
     for _ in 0..2 {
         let again = store
@@ -400,6 +423,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             "what is settled is not pushed"
         );
     }
+
     assert!(
         store
             .retry_mail(agent(8), attempts(1), at(502))
@@ -408,6 +432,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             .is_empty(),
         "not another's"
     );
+
     assert!(
         store
             .fail_mail(agent(9), seqs.clone(), at(503))
@@ -416,6 +441,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             .is_empty(),
         "it has pushes left"
     );
+
     for retries in 1..RETRIES_MAX {
         assert_eq!(
             store
@@ -426,6 +452,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             2
         );
     }
+
     let last = store
         .retry_mail(agent(9), attempts(RETRIES_MAX), at(504))
         .await
@@ -434,6 +461,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
         last.iter().all(|mail| mail.message.retries == RETRIES_MAX),
         "never more than may be"
     );
+
     let read = store
         .read_mail(agent(9), seqs.clone(), 1_000_000)
         .await
@@ -442,6 +470,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
         read.iter().map(|mail| mail.message.id).collect::<Vec<_>>(),
         [all[1].id, all[2].id]
     );
+
     assert_eq!(
         store
             .read_mail(agent(9), seqs.clone(), 1)
@@ -450,6 +479,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             .len(),
         1
     );
+
     let failed = store
         .fail_mail(agent(9), seqs.clone(), at(505))
         .await
@@ -460,6 +490,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             .iter()
             .all(|one| one.status == MessageStatus::Failed && one.retries == RETRIES_MAX)
     );
+
     assert!(
         store
             .fail_mail(agent(9), seqs, at(505))
@@ -467,6 +498,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             .unwrap()
             .is_empty()
     );
+
     let dead = async |party| {
         let filter = MessageFilter {
             party: Party::Agent(agent(party)),
@@ -485,22 +517,26 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
             )
             .await
             .unwrap();
+
         page.items
             .iter()
             .map(|message| message.id)
             .collect::<Vec<_>>()
     };
+
     assert_eq!(
         (dead(9).await, dead(1).await),
         (vec![all[2].id, all[1].id], vec![all[2].id, all[1].id])
     );
     assert!(ids(store, 9, Vec::new(), 100).await.is_empty());
+
     // A dead letter is queued again where it was; one that is none is not.
     let queued = store.redeliver_message(all[1].id, at(506)).await.unwrap();
     assert_eq!(
         (queued.status, queued.retries, queued.delivered_at),
         (MessageStatus::Queued, 0, None)
     );
+
     assert_eq!(
         (dead(9).await, dead(1).await),
         (vec![all[2].id], vec![all[2].id])
@@ -509,6 +545,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
         store.redeliver_message(all[1].id, at(506)).await,
         Err(StoreError::Conflict)
     );
+
     assert_eq!(
         store.redeliver_message(all[0].id, at(506)).await,
         Err(StoreError::Conflict)
@@ -517,11 +554,13 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
         store.redeliver_message(message(9, 1, 1).id, at(506)).await,
         Err(StoreError::NotFound)
     );
+
     assert_eq!(
         store.redeliver_message(all[2].id, all[2].expires_at).await,
         Err(StoreError::Conflict)
     );
     assert_eq!(ids(store, 9, Vec::new(), 100).await, [all[1].id]);
+
     // A late acknowledgement still counts.
     assert_eq!(
         settle(store, all[2].id, 9, Verdict::Acknowledged, at(507))
@@ -548,6 +587,7 @@ pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
         found.iter().map(|mail| mail.is_open).collect::<Vec<_>>(),
         [false, true]
     );
+
     assert_eq!(
         store.message(most.id).await.unwrap().status,
         MessageStatus::Delivered
@@ -568,6 +608,7 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
     assert_eq!(accepted[0], Accepted::New);
     assert!(matches!(&accepted[1], Accepted::Known(known) if known.id == first.message.id));
     assert_eq!(accepted[2], Accepted::Mismatch);
+
     let later = vec![
         once(message(4, 1, 8), "k", "body"),
         once(message(5, 2, 9), "k", "body"),
@@ -578,6 +619,7 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
     assert!(matches!(&accepted[0], Accepted::Known(known) if known.id == first.message.id));
     assert_eq!(accepted[1..], [Accepted::New, Accepted::New, Accepted::New]);
     assert_eq!(waiting(store, 9, 100).await, 4);
+
     let known = async |from: u8, key: &str, now| store.is_known(agent(from), key.into(), now).await;
     let end = first.message.expires_at;
     assert_eq!(
@@ -588,6 +630,7 @@ pub async fn keys_give_the_first_message(store: &dyn Store) {
         ],
         [Ok(true), Ok(false), Ok(false)]
     );
+
     assert_eq!(known(1, "k", end).await, Ok(false));
     // A week later the key is free, even before anybody has swept.
     let inserted_at = first.message.expires_at;
@@ -619,6 +662,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
             .await,
         Ok((0, Vec::new()))
     );
+
     let (open, _) = store
         .fetch_mail(agent(9), Vec::new(), 100, 1_000_000, end)
         .await
@@ -628,6 +672,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
         [all[4].id],
         "what is over is not pushed"
     );
+
     let attempt = Attempt {
         seq: open[0].seq,
         retries: 0,
@@ -639,12 +684,14 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
             .unwrap()
             .is_empty()
     );
+
     let late = settle(store, all[1].id, 9, Verdict::Acknowledged, end)
         .await
         .unwrap();
     assert_eq!((late.status, late.is_new), (MessageStatus::Expired, false));
     let (looked, expired) = store.expire_messages(end, 3).await.unwrap();
     assert_eq!((looked, expired.len()), (3, 2));
+
     let (looked, expired) = store.expire_messages(end, 3).await.unwrap();
     assert_eq!(
         (looked, expired.iter().map(|one| one.id).collect::<Vec<_>>()),
@@ -652,6 +699,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
     );
     assert_eq!(expired[0].status, MessageStatus::Expired);
     assert_eq!(store.expire_messages(end, 3).await, Ok((0, Vec::new())));
+
     let status = async |n: usize| {
         store
             .message(all[n].id)
@@ -667,6 +715,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
         store.purge_messages(at(0).plus_ms(10 * KEPT_MS), 2).await,
         Ok(2)
     );
+
     assert_eq!(
         store.purge_messages(at(0).plus_ms(10 * KEPT_MS), 2).await,
         Ok(1)
@@ -691,6 +740,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
         .await
         .unwrap()
         .0;
+
     let end = at(0).plus_ms(2 * KEPT_MS);
     let fixture = fixture.reopened().await;
     let store = fixture.store.as_ref();
@@ -698,6 +748,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
         ids(store, 9, Vec::new(), 100).await,
         [message(1, 1, 9).id, message(2, 1, 9).id]
     );
+
     assert_eq!(store.expire_messages(end, 100).await.unwrap().0, 2);
     assert_eq!(store.purge_messages(end, 100).await, Ok(2));
     let fixture = fixture.reopened().await;
@@ -708,6 +759,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
         ..message(3, 1, 9)
     };
     accept(store, &[third]).await;
+
     let (after, _) = store
         .fetch_mail(agent(9), Vec::new(), 100, 1_000_000, end)
         .await
@@ -716,6 +768,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
         after[0].seq > before[0].seq + 1,
         "places are never given again"
     );
+
     assert_eq!(
         store
             .expire_messages(end.plus_ms(KEPT_MS), 100)
@@ -741,6 +794,7 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
         message(4, 1, 1),
         message(5, 9, 1),
     ];
+
     accept(store, &all).await;
     let everything = |party| MessageFilter {
         party,
@@ -749,6 +803,7 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
         kind: None,
         status: None,
     };
+
     let list = async |filter: MessageFilter, limit, after| {
         let page = store
             .messages(filter, PageRequest { limit, after })
@@ -761,6 +816,7 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
             .collect::<Vec<_>>();
         (numbers, page.total, page.next)
     };
+
     for party in [Party::Agent(agent(1)), Party::User(user(1).id)] {
         assert_eq!(
             list(everything(party), 10, None).await,
@@ -769,6 +825,7 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
         let (first, total, next) = list(everything(party), 3, None).await;
         assert_eq!((first, total), (vec![5, 4, 2], 4));
         assert_eq!(list(everything(party), 3, next).await, (vec![1], 4, None));
+
         let from = MessageFilter {
             from: Some(agent(1)),
             ..everything(party)
@@ -779,6 +836,7 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
             kind: Some("kind 1".into()),
             ..everything(party)
         };
+
         assert_eq!(list(to, 10, None).await.0, [5]);
         let foreign = MessageFilter {
             from: Some(agent(2)),
@@ -787,6 +845,7 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
         };
         assert_eq!(list(foreign, 10, None).await, (vec![], 0, None));
     }
+
     assert_eq!(
         list(everything(Party::Agent(agent(9))), 10, None).await.0,
         [5, 3]
@@ -797,10 +856,12 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
     settle(store, all[3].id, 1, Verdict::Rejected(None), at(9))
         .await
         .unwrap();
+
     let of_status = |status, party| MessageFilter {
         status: Some(status),
         ..everything(party)
     };
+
     for party in [Party::Agent(agent(1)), Party::User(user(1).id)] {
         assert_eq!(
             list(of_status(MessageStatus::Rejected, party), 10, None).await,
@@ -810,11 +871,13 @@ pub async fn messages_are_listed_by_party(store: &dyn Store) {
             list(of_status(MessageStatus::Queued, party), 10, None).await,
             (vec![5, 1], 2, None)
         );
+
         assert_eq!(
             list(of_status(MessageStatus::Failed, party), 10, None).await,
             (vec![], 0, None)
         );
     }
+
     let queued = MessageFilter {
         from: Some(agent(2)),
         ..of_status(MessageStatus::Queued, Party::Agent(agent(9)))

@@ -1,5 +1,5 @@
-//! Tests that every backend must pass, written against the store port only. A backend runs them by naming a function
-//! that opens an empty store: see the end of this file.
+//! Tests that every backend must pass, written against the store port only. A backend runs them by
+//! naming a function that opens an empty store: see the end of this file.
 
 mod accounts;
 mod app_history;
@@ -230,7 +230,8 @@ macro_rules! each_by_itself {
     };
 }
 
-/// The same with stores in one PostgreSQL server for each part: starting one takes longer than most tests.
+/// The same with stores in one PostgreSQL server for each part: starting one takes longer than most
+/// tests.
 macro_rules! one_server_a_part {
     (
         $backend:ident, $open:path, [$($part:ident: $($test:ident),* $(,)?);* $(;)?],
@@ -368,6 +369,7 @@ async fn postgres(server: &Server, database: &str) -> Fixture {
     if let Some(url) = citus_url() {
         return citus(url, format!("t{}_{database:.40}", std::process::id())).await;
     }
+
     let url = server.copy_database(MIGRATED, database);
     Fixture::of(Box::new(move || {
         let url = url.clone();
@@ -381,7 +383,8 @@ async fn postgres(server: &Server, database: &str) -> Fixture {
     .await
 }
 
-/// The coordinator of a Citus cluster to run the tests for PostgreSQL on instead. Each test leaves a schema there.
+/// The coordinator of a Citus cluster to run the tests for PostgreSQL on instead. Each test leaves
+/// a schema there.
 fn citus_url() -> Option<String> {
     std::env::vars()
         .find(|(name, _)| name == "TEST_CITUS_URL")

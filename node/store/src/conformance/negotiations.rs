@@ -85,6 +85,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
         },
         1,
     );
+
     assert_eq!(store.negotiation(first.id).await, Err(StoreError::NotFound));
     assert_eq!(
         store
@@ -92,6 +93,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
             .await,
         Err(StoreError::NotFound)
     );
+
     store
         .create_negotiation(first.clone(), 10, Default::default())
         .await
@@ -101,6 +103,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
         Ok(first.clone()),
         "field by field"
     );
+
     let again = Negotiation {
         listed_as: open(2, &client, &provider).listed_as,
         ..first.clone()
@@ -111,6 +114,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
             .await,
         Err(StoreError::AlreadyExists)
     );
+
     let mut second = Negotiation {
         version: 2,
         updated_at: at(9),
@@ -122,6 +126,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
         .change_negotiation(1, second.clone(), None, Default::default())
         .await
         .unwrap();
+
     assert_eq!(store.negotiation(first.id).await, Ok(second.clone()));
     let stale = Negotiation {
         version: 2,
@@ -134,6 +139,7 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
             .await,
         Err(StoreError::Conflict)
     );
+
     let reason = Some("é".repeat(10));
     let rejected = Negotiation {
         version: 3,
@@ -157,8 +163,10 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
         .create_negotiation(first.clone(), 10, Default::default())
         .await
         .unwrap();
+
     let made = agreement(1, &first);
     let after = accepted(&first, &made);
+
     // When two nodes accept at once, the later one fails and stores nothing.
     let late = agreement(2, &first);
     let (one, other) = tokio::join!(
@@ -170,6 +178,7 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
             Default::default()
         ),
     );
+
     assert_eq!(
         [&one, &other]
             .into_iter()
@@ -177,6 +186,7 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
             .count(),
         1
     );
+
     assert!([&one, &other].contains(&&Err(StoreError::Conflict)));
     let (made, late) = if one.is_ok() {
         (made, late)
@@ -185,7 +195,9 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
     };
     assert_eq!(store.agreement(made.id).await, Ok(made.clone()));
     assert_eq!(store.agreement(late.id).await, Err(StoreError::NotFound));
-    // Whatever a version says: a second agreement of one negotiation is not stored, nor is what came with it.
+
+    // Whatever a version says: a second agreement of one negotiation is not stored, nor is what
+    // came with it.
     let second = Negotiation {
         version: 3,
         ..accepted(&after, &late)
@@ -196,6 +208,7 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
             .await
             .is_err()
     );
+
     assert_eq!(
         store.negotiation(first.id).await.unwrap().agreement,
         Some(made.id)
@@ -214,12 +227,14 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
             .await
             .unwrap();
     }
+
     assert_eq!(
         store
             .create_negotiation(open(4, &owned, &other), 3, Default::default())
             .await,
         Err(StoreError::LimitReached)
     );
+
     // Negotiations that others opened with the agent do not count, nor do those that are over.
     store
         .create_negotiation(open(5, &other, &owned), 3, Default::default())
@@ -232,6 +247,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         },
         6,
     );
+
     store
         .create_negotiation(by_provider, 1, Default::default())
         .await
@@ -243,6 +259,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         .create_negotiation(later, 1, Default::default())
         .await
         .unwrap();
+
     let list = |filter: NegotiationFilter| async move {
         let page = store.negotiations(filter, PAGE).await.unwrap();
         assert_eq!(page.items.len() as u64, page.total);
@@ -251,6 +268,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
             .map(|one| 0xFF - one.id.as_bytes()[0])
             .collect::<Vec<_>>()
     };
+
     let all = NegotiationFilter::default();
     assert_eq!(
         list(NegotiationFilter {
@@ -260,6 +278,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         .await,
         [7, 5, 3, 2, 1]
     );
+
     assert_eq!(
         list(NegotiationFilter {
             user: Some(user(1).id),
@@ -268,6 +287,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         .await,
         [7, 5, 3, 2, 1]
     );
+
     assert_eq!(
         list(NegotiationFilter {
             agent: Some(stranger.id),
@@ -276,12 +296,14 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         .await,
         [6]
     );
+
     let filter = NegotiationFilter {
         agent: Some(owned.id),
         status: Some(Status::Accepted),
         ..all
     };
     assert_eq!(list(filter).await, Vec::<u8>::new());
+
     let filter = NegotiationFilter {
         agent: Some(owned.id),
         ..all
@@ -296,6 +318,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         )
         .await
         .unwrap();
+
     assert_eq!((first.items.len(), first.total), (3, 5));
     let second = store
         .negotiations(
@@ -320,6 +343,7 @@ pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
             .await
             .unwrap();
     }
+
     let rejected = Negotiation {
         version: 2,
         status: Status::Rejected,
@@ -329,6 +353,7 @@ pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
         .change_negotiation(1, rejected, None, Default::default())
         .await
         .unwrap();
+
     assert_eq!(store.next_deadline().await, Ok(Some(at(1_800_002))));
     let due = |ms| store.negotiations_due(at(ms), 10);
     assert_eq!(
@@ -336,6 +361,7 @@ pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
         [],
         "an ended one is never due"
     );
+
     assert_eq!(due(1_800_002).await.unwrap(), [all[1].id]);
     assert_eq!(due(1_800_003).await.unwrap(), [all[1].id, all[2].id]);
     assert_eq!(

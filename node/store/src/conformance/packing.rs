@@ -43,8 +43,10 @@ async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
             assert!((1..=bytes_max).contains(&page.iter().map(Chunk::weight).sum()));
             all.extend(page);
         }
+
         assert_eq!(all, chunks(first..=last));
     }
+
     assert_eq!(
         store.read_chunks(id, last - 90, last - 2, usize::MAX).await,
         Ok(chunks(last - 89..=last - 2))
@@ -54,6 +56,7 @@ async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
         (head.first_seq, head.last_seq, head.newest),
         (first, last, chunks(last - 149..=last))
     );
+
     assert_eq!(
         store
             .stream_head(id, 150, chunk(last).weight())
@@ -97,6 +100,7 @@ pub async fn a_long_stream_reads_the_same_at_every_stage(store: &dyn Store) {
         check_keys(store, id, epoch, last, &[21, last - 1, 1, 701]).await;
         epoch = claim(store, id).await;
     }
+
     store
         .finish_task(cancel(id, epoch, last, 60))
         .await
@@ -113,17 +117,20 @@ pub async fn keys_are_found_beyond_those_that_are_packed(store: &dyn Store) {
         body: Json::null(),
         idempotency_key: None,
     });
+
     for some in without_keys.collect::<Vec<_>>().chunks(2_000) {
         append(store, append_of(id, epoch, some.to_vec()))
             .await
             .unwrap();
     }
+
     let last = KEYED_SEQ_MAX + 40;
     for some in chunks(last - 79..=last).chunks(16) {
         append(store, append_of(id, epoch, some.to_vec()))
             .await
             .unwrap();
     }
+
     let epoch = claim(store, id).await;
     check_keys(
         store,

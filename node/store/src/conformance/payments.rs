@@ -68,6 +68,7 @@ async fn parties(store: &dyn Store) -> (AgentId, AgentId) {
         .post_entry(credit(Account::Agent(a), "10", "a"))
         .await
         .unwrap();
+
     store
         .post_entry(credit(Account::Agent(b), "5", "b"))
         .await
@@ -82,6 +83,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
         .create_payment_channel(channel.clone(), entry.clone(), 10)
         .await
         .unwrap();
+
     assert_eq!(store.payment_channel(channel.id).await, Ok(channel.clone()));
     assert_eq!(
         store
@@ -89,6 +91,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
             .await,
         Err(StoreError::AlreadyExists)
     );
+
     let other = PaymentChannelId::new(at(9), entropy(9));
     assert_eq!(
         store.payment_channel(other).await,
@@ -101,6 +104,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
         Err(StoreError::Conflict),
         "it has changed since"
     );
+
     assert_eq!(
         store.payment_channel(channel.id).await,
         Ok(open.after.clone())
@@ -111,6 +115,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
         odd.as_str()
     ))
     .unwrap();
+
     let disputed = step(&open.after, &Command::Party(b, Action::Dispute(objection)));
     assert_eq!(save(store, &open.after, &disputed).await, Ok(()));
     let read = store.payment_channel(channel.id).await.unwrap();
@@ -119,6 +124,7 @@ pub async fn channels_change_by_compare_and_set(store: &dyn Store) {
         odd,
         "byte for byte"
     );
+
     assert_eq!(read, disputed.after);
     // Two at once: one of them is told that it was late.
     let one = step(&read, &Command::Resolve(Resolution::default()));
@@ -139,12 +145,14 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
         store.payment_channel(dear.id).await,
         Err(StoreError::NotFound)
     );
+
     let (channel, entry) = pending(1, a, b, ("4", "6"));
     store
         .create_payment_channel(channel.clone(), entry, 10)
         .await
         .unwrap();
     assert_eq!(has(store, Account::Agent(a)).await, both("6", "4"));
+
     let open = accepted(&channel);
     let refused = save(store, &channel, &open).await;
     assert_eq!(refused, Err(StoreError::InsufficientBalance(amount("5"))));
@@ -153,12 +161,14 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
         Ok(channel.clone()),
         "as it was"
     );
+
     store
         .post_entry(credit(Account::Agent(b), "5", "c"))
         .await
         .unwrap();
     save(store, &channel, &open).await.unwrap();
     assert_eq!(has(store, Account::Agent(b)).await, both("4", "6"));
+
     let paid = open
         .after
         .accounts()
@@ -170,12 +180,14 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
         nonce: 1,
         ..open.after.clone()
     };
+
     let change = store
         .save_payment_channel(open.after.version, after.clone(), Some(paid.clone()), None)
         .await;
     assert_eq!(change, Ok(()));
     assert_eq!(has(store, Account::Agent(a)).await, both("6", "2.5"));
     assert_eq!(has(store, Account::Agent(b)).await, both("4", "7.5"));
+
     // The same transfer under another version: the ledger has its name.
     let again = Channel {
         version: after.version + 1,
@@ -200,12 +212,14 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
             .unwrap();
         channels.push(channel);
     }
+
     let ids: Vec<_> = channels.iter().map(|channel| channel.id).collect();
     assert_eq!(store.next_deadline().await, Ok(Some(at(1_000))));
     assert_eq!(
         store.payment_channels_due(at(999), 10).await,
         Ok(Vec::new())
     );
+
     assert_eq!(
         store.payment_channels_due(at(2_000), 10).await.unwrap(),
         ids[..2]
@@ -214,6 +228,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
         store.payment_channels_due(at(9_000), 1).await.unwrap(),
         ids[..1]
     );
+
     save(store, &channels[0], &accepted(&channels[0]))
         .await
         .unwrap();
@@ -221,6 +236,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
         store.payment_channels_due(at(2_000), 10).await.unwrap(),
         ids[1..2]
     );
+
     let page = store
         .payment_channels(
             b,
@@ -231,6 +247,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
         )
         .await
         .unwrap();
+
     let of = |items: &[Channel]| items.iter().map(|channel| channel.id).collect::<Vec<_>>();
     assert_eq!((of(&page.items), page.total), (vec![ids[2], ids[1]], 3));
     let rest = store
@@ -243,6 +260,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
         )
         .await
         .unwrap();
+
     assert_eq!(
         (of(&rest.items), rest.items[0].status),
         (vec![ids[0]], ChannelStatus::Open)
@@ -254,6 +272,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
             after: None,
         },
     );
+
     let pending = pending.await.unwrap();
     assert_eq!((of(&pending.items), pending.total), (vec![ids[2]], 2));
     let rest = PageRequest {
@@ -265,6 +284,7 @@ pub async fn what_is_due_is_found(store: &dyn Store) {
         .await
         .unwrap();
     assert_eq!((of(&rest.items), rest.next), (vec![ids[1]], None));
+
     let stranger = add_agent(store, 3, None).await.id;
     assert_eq!(
         store
@@ -300,14 +320,17 @@ pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
         both("8", "2"),
         "and nothing is held for it"
     );
+
     assert_eq!(
         open(1, a, b, 2).await,
         Err(StoreError::AlreadyExists),
         "one that is there is found beyond the bound"
     );
+
     // The bound is its own: others open channels with it, also such as it opened.
     open(4, b, a, 1).await.unwrap();
     assert_eq!(open(5, b, a, 1).await, Err(StoreError::LimitReached));
+
     // Open and disputed ones count; one that is paid out does not.
     let accepted = accepted(&first);
     save(store, &first, &accepted).await.unwrap();
@@ -319,8 +342,10 @@ pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
     );
     save(store, &accepted.after, &disputed).await.unwrap();
     assert_eq!(open(3, a, b, 2).await, Err(StoreError::LimitReached));
+
     let resolved = step(&disputed.after, &Command::Resolve(Resolution::default()));
     save(store, &disputed.after, &resolved).await.unwrap();
+
     // Of two simultaneous openings, only one gets the last place.
     let (one, other) = tokio::join!(open(3, a, b, 2), open(6, a, b, 2));
     assert_eq!([one, other].iter().filter(|made| made.is_ok()).count(), 1);

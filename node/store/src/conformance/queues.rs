@@ -69,6 +69,7 @@ impl<'a> Queue<'a> {
             priority: Some(Json::of(&priority)),
             ..TaskRequest::default()
         };
+
         let task = Task {
             input: Json::of(&n),
             ..builder.queued(&terms).unwrap()
@@ -97,6 +98,7 @@ impl<'a> Queue<'a> {
             free,
             load: Load::default(),
         };
+
         Batch {
             workers: [(SOCKET, worker)].into(),
             ..empty()
@@ -131,6 +133,7 @@ impl<'a> Queue<'a> {
             workers: vec![SOCKET],
             spare: 1,
         }];
+
         self.apply(Batch {
             scans,
             ..self.with_slots(free)
@@ -180,6 +183,7 @@ pub async fn a_task_that_finds_a_worker_is_stored_claimed(store: &dyn Store) {
             .await,
         Ok(1)
     );
+
     let orphans = store
         .orphans(HOLDER + 1, at(2_000), "b".into(), 10)
         .await
@@ -200,6 +204,7 @@ pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: 
         append(store, append_of(id(1), 0, chunk(2))).await,
         Err(StoreError::Fenced)
     );
+
     store.claim_stream(id(2), 0, 0).await.unwrap();
     assert_eq!(
         append(store, append_of(id(2), 0, chunk(1))).await,
@@ -228,6 +233,7 @@ pub async fn priority_orders_tasks_within_and_across_batches(store: &dyn Store) 
             })
             .await;
     }
+
     store
         .queue_task(Box::new(queue.job(7, "urgent")), START.0)
         .await
@@ -257,6 +263,7 @@ pub async fn ends_at_once_are_each_counted_once(store: &dyn Store) {
         let results = join_all(twice.map(|n| queue.act(n, Act::Complete(Json::null())))).await;
         assert!(results.iter().all(|result| result.answers == [Ok(1)]));
     }
+
     assert_eq!(
         store
             .agent(queue.provider.id)
@@ -265,6 +272,7 @@ pub async fn ends_at_once_are_each_counted_once(store: &dyn Store) {
             .tasks_completed,
         100
     );
+
     assert_eq!(
         queue.timeline(50).await,
         ["task_created", "task_claimed", "task_completed"]
@@ -281,6 +289,7 @@ pub async fn an_input_is_read_only_for_a_task_that_changes(store: &dyn Store) {
             .filter(|task| !task.input_omitted)
             .map(|task| task.input.clone())
     };
+
     let tick = |now| {
         queue.apply(Batch {
             now,
@@ -288,6 +297,7 @@ pub async fn an_input_is_read_only_for_a_task_that_changes(store: &dyn Store) {
             ..empty()
         })
     };
+
     assert_eq!(input(queue.scan(queue.lane, 1).await), Some(Json::of(&1)));
     assert_eq!(input(tick(at(2_000)).await), None);
     assert_eq!(
@@ -307,6 +317,7 @@ pub async fn a_pool_claims_its_providers_direct_tasks(store: &dyn Store) {
         assigned(&queue.scan(*queue.provider.id.as_bytes(), 1).await),
         [id(1)]
     );
+
     queue.act(1, Act::Complete(Json::null())).await;
     assert_eq!(
         queue.timeline(1).await,

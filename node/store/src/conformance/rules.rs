@@ -1,4 +1,5 @@
-//! A seeded simulation of tasks under changing rules, with workers that crash and a store that is opened anew.
+//! A seeded simulation of tasks under changing rules, with workers that crash and a store that is
+//! opened anew.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -99,6 +100,7 @@ impl World {
                 })
                 .unwrap()
         };
+
         Job {
             last_seq: Some(0),
             ..Job::new_task(Arc::new(task))
@@ -116,6 +118,7 @@ impl World {
                 act,
             )
         };
+
         let sleep = Wait {
             sleep_ms: Some(700),
             ..Wait::new(Act::Release {
@@ -123,6 +126,7 @@ impl World {
                 message: None,
             })
         };
+
         let of_claim = [
             Act::Complete(Json::null()),
             Act::Complete(Json::null()),
@@ -134,11 +138,13 @@ impl World {
             Act::Wait(Box::new(sleep)),
             Act::Renew(Report::default()),
         ];
+
         let mut events = Vec::from(of_claim.map(call));
         events.extend([
             Event::Claim(self.worker, None),
             Event::End(Ending::cancelled(None), None),
         ]);
+
         // The worker of an expired claim may come back.
         let (first, chance) = if job.work.claim.is_some() {
             (0, 12)
@@ -156,6 +162,7 @@ impl World {
             json!({ "org": "1" }),
         ][self.below(3)]
         .clone();
+
         let most = self.below(4);
         let rule = match name {
             "each" => {
@@ -166,6 +173,7 @@ impl World {
                 json!({ "match": wanted, "per": "capability", "use": { "tasks": most }, "every_ms": WINDOW_MS })
             }
         };
+
         let rule = Some(Json::of(&rule).parse::<Rule>().unwrap()).filter(|_| self.below(5) > 0);
         self.fixture
             .store
@@ -176,8 +184,8 @@ impl World {
         self.rules.extend(rule.map(|rule| (name.into(), rule)));
     }
 
-    /// Applies a batch as a node would: with the ticks that are due, and a scan of each lane. Returns whether it has
-    /// changed a task.
+    /// Applies a batch as a node would: with the ticks that are due, and a scan of each lane.
+    /// Returns whether it has changed a task.
     async fn apply(
         &mut self,
         mut events: Vec<(TaskId, Event)>,
@@ -193,6 +201,7 @@ impl World {
             free,
             load: Load::default(),
         };
+
         let lanes =
             CAPABILITIES.map(|capability| QueueAudience::Owner(self.owner).lane(capability));
         let batch = Batch {
@@ -212,18 +221,21 @@ impl World {
             workers: [(1, worker)].into(),
             ..Batch::default()
         };
+
         let result = self
             .fixture
             .store
             .apply_batch(Arc::new(batch))
             .await
             .unwrap();
+
         let before = self.jobs.clone();
         self.jobs.extend(result.jobs.clone());
         for job in result.jobs.values() {
             self.has_limited |= job.is_limited();
             self.check_claim(before.get(&job.id).map(Arc::as_ref), job);
         }
+
         self.check_counts().await;
         result.jobs.values().any(|job| job.is_changed)
     }
@@ -258,6 +270,7 @@ impl World {
             let Some(value) = value_for(rule, job) else {
                 continue;
             };
+
             if let Some(most) = rule.running_for(value.as_deref()).filter(|_| is_new) {
                 assert!(
                     self.running(rule, &value) <= most as usize,
@@ -265,6 +278,7 @@ impl World {
                     job.id
                 );
             }
+
             if let Some(most) = starts_max(rule, value.as_deref()).filter(|_| is_start) {
                 self.starts
                     .entry((name.clone(), value.clone()))
@@ -287,6 +301,7 @@ impl World {
                 None,
                 self.now,
             );
+
             let claimed = self
                 .jobs
                 .values()
@@ -308,6 +323,7 @@ impl World {
                 || self.apply(Vec::new(), Vec::new(), 500).await
             {}
         }
+
         for job in self.jobs.values().filter(|job| job.is_limited()) {
             let is_full = |(name, rule): (&String, &Rule)| {
                 let Some(value) = value_for(rule, job) else {
@@ -319,6 +335,7 @@ impl World {
                     || job.work.attempt == 0
                         && starts_max(rule, value.as_deref()).is_some_and(|most| started >= most)
             };
+
             assert!(
                 self.rules.iter().any(is_full),
                 "{:?} fits, and waits: {:?}",
@@ -334,6 +351,7 @@ impl World {
         if self.below(8) == 0 {
             self.change_rule().await;
         }
+
         let open: Vec<_> = self
             .jobs
             .values()
@@ -344,6 +362,7 @@ impl World {
             .iter()
             .filter_map(|job| Some((job.id, self.random_event(job)?)))
             .collect();
+
         let new_jobs = (0..self.below(4)).map(|_| self.new_job()).collect();
         let free = self.below(5);
         self.apply(events, new_jobs, free).await;
@@ -359,6 +378,7 @@ pub async fn no_rule_is_exceeded_no_claim_leaks_and_no_task_starves(fixture: Fix
         agent: add_agent(store, 2, Some(owner)).await.id,
         socket: None,
     };
+
     let seed = std::env::vars()
         .find(|(name, _)| name == "TEST_SEED")
         .and_then(|(_, seed)| seed.parse().ok());
@@ -374,6 +394,7 @@ pub async fn no_rule_is_exceeded_no_claim_leaks_and_no_task_starves(fixture: Fix
         starts: HashMap::new(),
         has_limited: false,
     };
+
     for step in 1..=STEPS {
         world.step().await;
         if step % 10 == 0 {
@@ -383,6 +404,7 @@ pub async fn no_rule_is_exceeded_no_claim_leaks_and_no_task_starves(fixture: Fix
             world.fixture = world.fixture.reopened().await;
         }
     }
+
     assert!(world.has_limited);
     world.fixture.close().await;
 }

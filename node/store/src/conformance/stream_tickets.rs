@@ -43,12 +43,14 @@ pub async fn a_ticket_is_first_used_in_time_and_then_lives_longer(store: &dyn St
     let late = ticket(2, 1, 10);
     add(store, &first, 0).await;
     add(store, &late, 0).await;
+
     let elsewhere = store
         .use_stream_ticket(first.hash, late.task, at(1), at(9))
         .await;
     assert_eq!(elsewhere, Err(StoreError::NotFound), "it is for one task");
     assert_eq!(using(store, &first, 9).await, Ok(first.clone()));
     assert_eq!(using(store, &late, 10).await, Err(StoreError::NotFound));
+
     let used = StreamTicket {
         is_used: true,
         expires_at: at(109),
@@ -69,9 +71,11 @@ pub async fn of_too_many_tickets_the_used_ones_go_that_were_idle_longest(store: 
         ticket(3, 1, 10),
         ticket(4, 2, 10),
     ];
+
     for one in [&used, &idle, &other, &waiting] {
         add(store, one, 0).await;
     }
+
     assert!(using(store, &idle, 1).await.is_ok());
     assert!(using(store, &used, 2).await.is_ok());
     let [newer, newest, last] = [ticket(5, 1, 11), ticket(6, 1, 12), ticket(7, 1, 13)];
@@ -81,18 +85,21 @@ pub async fn of_too_many_tickets_the_used_ones_go_that_were_idle_longest(store: 
         using(store, &used, 3).await.is_ok(),
         "it lives, and longer than those that wait"
     );
+
     add(store, &newest, 3).await;
     assert_eq!(
         using(store, &used, 3).await,
         Err(StoreError::NotFound),
         "rather than one that waits"
     );
+
     add(store, &last, 3).await;
     assert_eq!(
         using(store, &waiting, 3).await,
         Err(StoreError::NotFound),
         "when all wait, the oldest"
     );
+
     for one in [&newer, &newest, &last, &other] {
         assert!(using(store, one, 4).await.is_ok());
     }
@@ -106,6 +113,7 @@ pub async fn tickets_end_a_while_after_their_task(store: &dyn Store) {
         &add_agent(store, 2, None).await,
     );
     store.create_task(order.clone(), None).await.unwrap();
+
     let of_task = |n| StreamTicket {
         task: order.id,
         ..ticket(n, 1, 10_000)
@@ -123,10 +131,12 @@ pub async fn tickets_end_a_while_after_their_task(store: &dyn Store) {
             )
             .await
     };
+
     for one in [&reader, &gone] {
         add(store, one, 0).await;
         assert_eq!(using(one, 1).await.as_ref(), Ok(one));
     }
+
     assert_eq!(
         using(&gone, 2).await.unwrap().expires_at,
         at(1 + 720 * HOUR_MS),
@@ -142,18 +152,21 @@ pub async fn tickets_end_a_while_after_their_task(store: &dyn Store) {
         last_seq: 0,
         now: at(500),
     };
+
     store.finish_task(finish).await.unwrap();
     // A returning reader gets the task's end, and may have to reconnect once more for it.
     assert_eq!(
         using(&reader, 400 + HOUR_MS).await.unwrap().expires_at,
         at(500 + HOUR_MS)
     );
+
     assert_eq!(using(&gone, 500 + HOUR_MS).await, Err(StoreError::NotFound));
     assert!(using(&reader, 300 + 2 * HOUR_MS).await.is_ok());
     assert_eq!(
         using(&reader, 300 + 3 * HOUR_MS).await,
         Err(StoreError::NotFound)
     );
+
     // An ended task can still be read from its beginning, with a ticket made after its end.
     add(store, &late, 1_000).await;
     assert!(using(&late, 2_000).await.is_ok());

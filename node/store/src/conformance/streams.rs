@@ -49,6 +49,7 @@ pub async fn chunks_are_appended_in_order(store: &dyn Store) {
         (head.last_seq, head.first_seq, head.newest.len()),
         (0, 1, 0)
     );
+
     assert_eq!(append(store, chunks_of(id, epoch, 1..=3)).await, Ok(()));
     assert_eq!(store.task(id).await.unwrap().status, TaskStatus::InProgress);
     assert_eq!(append(store, chunks_of(id, epoch, 4..=5)).await, Ok(()));
@@ -59,12 +60,14 @@ pub async fn chunks_are_appended_in_order(store: &dyn Store) {
         [chunk(3), chunk(4), chunk(5)],
         "the newest, oldest first"
     );
+
     assert_eq!(store.stream_head(id, 10, 0).await.unwrap().newest, []);
     let nowhere = TaskId::from_bytes([7; 16]);
     assert_eq!(
         store.stream_head(nowhere, 1, 1).await.unwrap_err(),
         StoreError::NotFound
     );
+
     let events: Vec<_> = store
         .timeline(id)
         .await
@@ -81,8 +84,10 @@ pub async fn a_task_begins_once(store: &dyn Store) {
         begins_task: true,
         ..chunks_of(id, epoch, seq..=seq)
     };
+
     // Both are on their way before either is stored.
     let (first, second) = tokio::join!(append(store, begin(1)), append(store, begin(2)));
+
     // A task can begin by other ways than its stream, so one that has begun is as good.
     assert_eq!((first, second), (Ok(()), Ok(())));
     assert_eq!(append(store, begin(3)).await, Ok(()));
@@ -105,6 +110,7 @@ pub async fn old_writers_are_fenced_off(store: &dyn Store) {
         Err(StoreError::Fenced),
         "a seq given out twice"
     );
+
     assert_eq!(
         append(store, chunks_of(id, old, 4..=4)).await,
         Err(StoreError::Fenced),
@@ -117,6 +123,7 @@ pub async fn old_writers_are_fenced_off(store: &dyn Store) {
         Err(StoreError::Fenced),
         "an older epoch"
     );
+
     assert_eq!(
         append(store, chunks_of(id, new, 3..=3)).await,
         Ok(()),
@@ -127,6 +134,7 @@ pub async fn old_writers_are_fenced_off(store: &dyn Store) {
         Err(StoreError::Fenced),
         "for good"
     );
+
     let mut same_key = chunks_of(id, new, 4..=4);
     same_key.chunks[0].idempotency_key = Some("k2".into());
     assert_eq!(
@@ -134,6 +142,7 @@ pub async fn old_writers_are_fenced_off(store: &dyn Store) {
         Err(StoreError::Fenced),
         "a key given out twice"
     );
+
     assert_eq!(
         seqs(store, id, 0, 99, 100_000).await,
         [1, 2, 3],
@@ -164,6 +173,7 @@ pub async fn a_claim_gives_where_the_stream_stands(store: &dyn Store) {
         Ok(head),
         "looking claims nothing"
     );
+
     let nowhere = TaskId::from_bytes([7; 16]);
     assert_eq!(
         store.claim_stream(nowhere, 1, 1).await.unwrap_err(),
@@ -179,6 +189,7 @@ pub async fn a_claim_stands_without_a_chunk(store: &dyn Store) {
         Err(StoreError::Fenced),
         "before the first chunk"
     );
+
     assert_eq!(store.task(id).await.unwrap().status, TaskStatus::Pending);
     append(store, chunks_of(id, new, 1..=1)).await.unwrap();
     let newest = claim(store, id).await;
@@ -197,6 +208,7 @@ pub async fn old_owners_do_not_end_tasks(store: &dyn Store) {
         store.finish_task(cancel(id, old, 0, 60)).await.unwrap_err(),
         StoreError::Fenced
     );
+
     assert_eq!(store.task(id).await.unwrap().status, TaskStatus::Pending);
     assert!(store.finish_task(cancel(id, new, 0, 61)).await.is_ok());
     let ended = store.claim_stream(id, 10, 100_000).await.unwrap();
@@ -205,6 +217,7 @@ pub async fn old_owners_do_not_end_tasks(store: &dyn Store) {
         (0, TaskStatus::Cancelled),
         "there is nothing to claim"
     );
+
     assert_eq!(
         append(store, chunks_of(id, 0, 1..=1)).await,
         Err(StoreError::Fenced)
@@ -222,6 +235,7 @@ pub async fn claims_outlive_the_store(mut fixture: Fixture) {
         append(fixture.store.as_ref(), chunks_of(id, old, 3..=3)).await,
         Err(StoreError::Fenced)
     );
+
     assert_eq!(
         append(fixture.store.as_ref(), chunks_of(id, new, 3..=3)).await,
         Ok(())
@@ -232,6 +246,7 @@ pub async fn claims_outlive_the_store(mut fixture: Fixture) {
         append(store, chunks_of(id, old, 4..=4)).await,
         Err(StoreError::Fenced)
     );
+
     assert_eq!(
         store.finish_task(cancel(id, old, 3, 60)).await.unwrap_err(),
         StoreError::Fenced
@@ -241,6 +256,7 @@ pub async fn claims_outlive_the_store(mut fixture: Fixture) {
         Ok(()),
         "nobody has claimed it since"
     );
+
     assert!(claim(store, id).await > new);
     assert_eq!(
         append(store, chunks_of(id, new, 5..=5)).await,
@@ -270,6 +286,7 @@ pub async fn ended_tasks_take_no_chunks(store: &dyn Store) {
         StoreError::Fenced,
         "a chunk that was given out is not stored"
     );
+
     assert!(store.finish_task(cancel(id, epoch, 2, 60)).await.is_ok());
     assert_eq!(
         append(store, chunks_of(id, epoch, 3..=3)).await,
@@ -289,6 +306,7 @@ pub async fn chunks_are_read_in_parts(store: &dyn Store) {
         seqs(store, id, 0, 10, usize::MAX).await,
         (1..=10).collect::<Vec<_>>()
     );
+
     assert_eq!(seqs(store, id, 4, 7, usize::MAX).await, [5, 6, 7]);
     assert_eq!(seqs(store, id, 4, 7, 1).await, [5], "at least one");
     assert_eq!(
@@ -308,6 +326,7 @@ pub async fn keys_are_found(store: &dyn Store) {
         .await
         .unwrap();
     assert_eq!(found, [("k2".into(), 2), ("k4".into(), 4)]);
+
     let other = TaskId::from_bytes([7; 16]);
     assert_eq!(
         store.seqs_of_keys(other, &["k2".into()]).await,
@@ -324,6 +343,7 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
         Ok(0),
         "it has not ended"
     );
+
     store.finish_task(cancel(id, epoch, 3, 60)).await.unwrap();
     assert_eq!(store.purge_streams(at(60), 10).await, Ok(0), "not yet");
     assert_eq!(
@@ -331,6 +351,7 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
         Ok(2),
         "a part of them"
     );
+
     let head = store.stream_head(id, 10, 100_000).await.unwrap();
     assert_eq!(
         (head.last_seq, head.first_seq, head.newest.len()),
@@ -338,6 +359,7 @@ pub async fn streams_are_purged_after_their_time(store: &dyn Store) {
     );
     assert_eq!(store.purge_streams(at(61), 2).await, Ok(1));
     assert_eq!(store.purge_streams(at(61), 2).await, Ok(0), "once");
+
     let head = store.stream_head(id, 10, 100_000).await.unwrap();
     assert_eq!(
         (head.last_seq, head.first_seq, head.newest.len()),
@@ -366,6 +388,7 @@ pub async fn appends_and_ends_are_ordered(store: &dyn Store) {
             .await;
         answers.push(answer);
     }
+
     // Asked for behind the appends, so it finds all of them.
     assert!(store.finish_task(cancel(id, epoch, 20, 60)).await.is_ok());
     for answer in answers {
@@ -388,6 +411,7 @@ pub async fn epochs_rise_over_all_streams(store: &dyn Store) {
         );
         epochs.extend([claim(store, order.id).await, claim(store, order.id).await]);
     }
+
     assert!(
         epochs[0] > 0 && epochs.is_sorted_by(|a, b| a < b),
         "{epochs:?}"
@@ -403,6 +427,7 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
         store.create_task(order.clone(), None).await.unwrap();
         ids.push((order.id, claim(store, order.id).await));
     }
+
     for round in 0..30_u64 {
         for ((id, epoch), grows_by) in ids.iter().zip(1..) {
             let first = round * grows_by + 1;
@@ -413,6 +438,7 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
             );
         }
     }
+
     for ((id, epoch), grows_by) in ids.iter().zip(1_u64..) {
         let last = 30 * grows_by;
         let chunks = store
@@ -424,6 +450,7 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
             seqs(store, *id, last - 2, last, usize::MAX).await,
             [last - 1, last]
         );
+
         let head = store.stream_head(*id, 2, 100_000).await.unwrap();
         assert_eq!(
             (head.last_seq, head.newest),
@@ -435,11 +462,13 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
                 .await
                 .is_ok()
         );
+
         assert_eq!(
             append(store, chunks_of(*id, *epoch, last + 1..=last + 1)).await,
             Err(StoreError::Fenced)
         );
     }
+
     let mut dropped = 0;
     loop {
         match store.purge_streams(at(61), 20).await.unwrap() {
@@ -447,6 +476,7 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
             some => dropped += some,
         }
     }
+
     assert!(dropped >= 450, "{dropped} of 30 times 15 chunks");
     for (id, _) in ids {
         assert_eq!(seqs(store, id, 0, 999, usize::MAX).await, Vec::<u64>::new());
@@ -462,12 +492,14 @@ pub async fn keys_are_given_out_once(store: &dyn Store) {
         Err(StoreError::Fenced),
         "in one append"
     );
+
     assert_eq!(
         store.task(id).await.unwrap().status,
         TaskStatus::Pending,
         "what was refused begins nothing"
     );
     append(store, chunks_of(id, epoch, 1..=20)).await.unwrap();
+
     for key in ["k2", "k20"] {
         let mut again = chunks_of(id, epoch, 21..=22);
         again.chunks[1].idempotency_key = Some(key.into());
@@ -477,6 +509,7 @@ pub async fn keys_are_given_out_once(store: &dyn Store) {
             "{key}, of another append"
         );
     }
+
     assert_eq!(append(store, chunks_of(id, epoch, 21..=22)).await, Ok(()));
     let gap = Append {
         chunks: vec![chunk(23), chunk(25)],
@@ -487,6 +520,7 @@ pub async fn keys_are_given_out_once(store: &dyn Store) {
         Err(StoreError::Fenced),
         "a gap within one append"
     );
+
     let nothing = Append {
         chunks: vec![],
         ..chunks_of(id, epoch, 23..=23)

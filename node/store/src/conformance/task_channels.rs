@@ -36,6 +36,7 @@ fn put(task: &Task, direction: Direction, by: &Agent, seq: u64, text: &str) -> P
         bytes,
         is_base64: seq.is_multiple_of(2),
     };
+
     PutChunk {
         task: task.id,
         direction,
@@ -85,6 +86,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         input(1, "x"),
         output(0, "o\0"),
     ];
+
     let new = |nth| Ok(Taken::New(nth));
     let duplicate = Ok(Taken::Duplicate);
     assert_eq!(
@@ -97,6 +99,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
             new(1)
         ]
     );
+
     assert_eq!(
         take(store, vec![input(3, "c"), input(2, ""), input(3, "d")]).await,
         [duplicate, new(3), Err(ErrorCode::SeqConflict)]
@@ -109,6 +112,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         bytes: 2,
         closing: None,
     };
+
     assert_eq!(state.input, input_state);
     assert_eq!(
         (state.output.base, state.output.last_seq, state.output.bytes),
@@ -119,12 +123,14 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         TaskStatus::InProgress,
         "output begins a task"
     );
+
     assert_eq!(store.timeline(order.id).await.unwrap().len(), 2);
     let by_seq = |after, nth_max| ChunkRange::BySeq { after, nth_max };
     assert_eq!(
         read(store, &order, Direction::Input, by_seq(None, 9)).await,
         [(2, 1), (3, 2), (1, 3)]
     );
+
     assert_eq!(
         read(store, &order, Direction::Input, by_seq(Some(1), 2)).await,
         [(1, 3)]
@@ -138,6 +144,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         read(store, &order, Direction::Input, late(3, None, 9)).await,
         [(2, 1), (3, 2)]
     );
+
     assert_eq!(
         read(store, &order, Direction::Input, late(3, Some(1), 9)).await,
         [(3, 2)]
@@ -146,6 +153,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         read(store, &order, Direction::Input, late(3, None, 2)).await,
         [(2, 1)]
     );
+
     for than in [1, 2, 7] {
         assert_eq!(
             read(store, &order, Direction::Input, late(than, None, 9)).await,
@@ -153,6 +161,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
             "{than}"
         );
     }
+
     let by_arrival = ChunkRange::ByArrival { after: 1 };
     assert_eq!(
         read(store, &order, Direction::Input, by_arrival).await,
@@ -163,6 +172,7 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         .await
         .unwrap();
     assert_eq!(stored[0].chunk, output(0, "o\0").chunk);
+
     let pieces = store
         .read_channel_chunks(order.id, Direction::Input, by_seq(None, 9), 100)
         .await
@@ -181,6 +191,7 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
         put(&order, input, &stranger, 1, "a"),
         put(&task(9, &client, &provider), input, &client, 1, "a"),
     ];
+
     assert_eq!(
         take(store, wrong).await,
         vec![Err(ErrorCode::Unauthorized); 4]
@@ -201,12 +212,15 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
             .unwrap(),
         Ok(())
     );
+
     let state = store.task_channel(order.id).await.unwrap();
     assert_eq!(
         (state.task.progress, state.task.status),
         (Some(progress.clone()), TaskStatus::InProgress)
     );
-    // A task that has begun through its channel cannot be reassigned, and its stream can still begin.
+
+    // A task that has begun through its channel cannot be reassigned, and its stream can still
+    // begin.
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     let reassign = Reassign {
         task: order.id,
@@ -219,6 +233,7 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
         store.reassign_task(reassign).await,
         Err(StoreError::WrongStatus(TaskStatus::InProgress))
     );
+
     let ending = Ending::cancelled(None);
     let finish = Finish {
         task: order.id,
@@ -233,6 +248,7 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
         take(store, vec![put(&order, input, &client, 1, "a")]).await,
         [Err(ErrorCode::TaskNotActive)]
     );
+
     let set = store
         .set_progress(order.id, provider.id, progress, at(91))
         .await
@@ -259,6 +275,7 @@ pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
         checksum: Checksum::of(b"a"),
         total_size: 1,
     };
+
     let close = CloseStream {
         task: order.id,
         direction: Direction::Input,
@@ -271,6 +288,7 @@ pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
         Err(StoreError::Conflict),
         "more came"
     );
+
     let checked = store.task_channel(order.id).await.unwrap().input;
     let by_other = CloseStream {
         by: provider.id,
@@ -279,6 +297,7 @@ pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
     };
     let refused = store.close_channel_stream(by_other, at(80)).await.unwrap();
     assert_eq!(code(refused), Some(ErrorCode::Unauthorized));
+
     let close = CloseStream { checked, ..close };
     assert_eq!(store.close_channel_stream(close, at(80)).await, Ok(Ok(())));
     assert_eq!(
@@ -286,6 +305,7 @@ pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
         Err(StoreError::Conflict),
         "once"
     );
+
     let closed = store.task_channel(order.id).await.unwrap().input;
     assert_eq!(
         closed,
@@ -294,16 +314,19 @@ pub async fn channel_streams_close_as_they_were_checked(store: &dyn Store) {
             ..checked
         }
     );
+
     assert_eq!(
         take(store, vec![input(3, "c"), input(2, "b")]).await,
         [Err(ErrorCode::StreamComplete), Ok(Taken::Duplicate)]
     );
+
     // A stream may be empty.
     let checked = StreamState::default();
     let empty = Closing {
         checksum: Checksum::of(b""),
         total_size: 0,
     };
+
     let close = CloseStream {
         direction: Direction::Output,
         by: provider.id,
@@ -325,6 +348,7 @@ pub async fn checkpoints_outlive_the_store(fixture: Fixture) {
         seq,
         state: Json::of(text),
     };
+
     let store = fixture.store.clone();
     assert_eq!(
         store
@@ -333,6 +357,7 @@ pub async fn checkpoints_outlive_the_store(fixture: Fixture) {
             .unwrap(),
         Ok(true)
     );
+
     assert_eq!(
         store
             .set_checkpoint(order.id, by, of(5, "a\u{0}"), at(80))
@@ -340,6 +365,7 @@ pub async fn checkpoints_outlive_the_store(fixture: Fixture) {
             .unwrap(),
         Ok(false)
     );
+
     let stale = store
         .set_checkpoint(order.id, by, of(4, "b"), at(80))
         .await
@@ -352,18 +378,21 @@ pub async fn checkpoints_outlive_the_store(fixture: Fixture) {
             .unwrap(),
         Ok(true)
     );
+
     take(
         store.as_ref(),
         vec![put(&order, Direction::Output, &provider, 1, "o")],
     )
     .await;
     drop(store);
+
     let fixture = fixture.reopened().await;
     let state = fixture.store.task_channel(order.id).await.unwrap();
     assert_eq!(
         (state.checkpoint, state.output.chunks),
         (Some(of(7, "c")), 1)
     );
+
     assert_eq!(
         fixture.store.checkpoint(order.id).await.unwrap(),
         Some(of(7, "c"))
@@ -388,6 +417,7 @@ pub async fn channel_chunks_at_once_are_numbered_without_a_gap(store: &dyn Store
             vec![put(&order, Direction::Output, &provider, n + 1, &text)],
         ]
     });
+
     let results = futures_util::future::join_all(both.map(|puts| take(store, puts))).await;
     let new: usize = results
         .iter()
@@ -395,6 +425,7 @@ pub async fn channel_chunks_at_once_are_numbered_without_a_gap(store: &dyn Store
         .filter(|taken| matches!(taken, Ok(Taken::New(_))))
         .count();
     assert_eq!(new, 70, "ten were sent twice");
+
     for (direction, count) in [(Direction::Input, 30), (Direction::Output, 40)] {
         let all = read(store, &order, direction, ChunkRange::ByArrival { after: 0 }).await;
         assert_eq!(
@@ -420,6 +451,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
             .collect(),
     )
     .await;
+
     assert_eq!(
         store.purge_streams(at(1_000), 100).await,
         Ok(0),
@@ -439,6 +471,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
         })
         .await
         .unwrap();
+
     assert_eq!(
         store.purge_streams(at(500), 100).await,
         Ok(0),
@@ -448,6 +481,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
     while store.purge_streams(at(1_000), 100).await.unwrap() > 0 {
         rounds += 1;
     }
+
     assert!(rounds > 1, "in parts");
     assert!(
         read(
@@ -459,6 +493,7 @@ pub async fn channel_chunks_are_purged_after_their_time(store: &dyn Store) {
         .await
         .is_empty()
     );
+
     assert_eq!(
         store.task_channel(order.id).await.unwrap().input.chunks,
         300
@@ -478,6 +513,7 @@ pub async fn who_has_heard_of_a_stream_is_noted(store: &dyn Store) {
         is_new(provider.id, Direction::Input).await,
         "nothing was sent yet"
     );
+
     store
         .note_heard(order.id, Direction::Input, provider.id)
         .await
@@ -488,6 +524,7 @@ pub async fn who_has_heard_of_a_stream_is_noted(store: &dyn Store) {
         .note_heard(order.id, Direction::Input, provider.id)
         .await
         .unwrap();
+
     take(store, vec![put(&order, Direction::Input, &client, 2, "b")]).await;
     assert!(
         !is_new(provider.id, Direction::Input).await,
@@ -497,6 +534,7 @@ pub async fn who_has_heard_of_a_stream_is_noted(store: &dyn Store) {
         is_new(client.id, Direction::Input).await,
         "another provider"
     );
+
     assert!(
         is_new(client.id, Direction::Output).await,
         "the other stream"

@@ -54,6 +54,7 @@ pub async fn tasks_begin_and_end_once(store: &dyn Store) {
         store.task(task(9, &client, &provider).id).await,
         Err(StoreError::NotFound)
     );
+
     let result = Json::of(&serde_json::json!({ "answer": 42 }));
     let done = finish(store, &pending, Ending::completed(result.clone()))
         .await
@@ -62,6 +63,7 @@ pub async fn tasks_begin_and_end_once(store: &dyn Store) {
         (done.status, &done.output, done.ended_at),
         (TaskStatus::Completed, &Some(result), Some(at(500)))
     );
+
     assert_eq!(store.task(pending.id).await, Ok(done));
     let late = finish(store, &pending, Ending::cancelled(None)).await;
     assert_eq!(late, Err(StoreError::WrongStatus(TaskStatus::Completed)));
@@ -92,6 +94,7 @@ pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
         updated_at: at(30_000),
         ..order
     };
+
     let hired = Hiring {
         updated_at: at(30_000),
         ..hiring(1, &ahead, &first.did)
@@ -104,6 +107,7 @@ pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
         body: Json::of(&"x"),
         idempotency_key: None,
     };
+
     append(store, append_of(ahead.id, epoch, vec![chunk]))
         .await
         .unwrap();
@@ -116,6 +120,7 @@ pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
         last_seq: 1,
         now: at(500),
     };
+
     let ended = store.finish_task(finish).await.unwrap();
     let times = [
         ahead.updated_at,
@@ -143,6 +148,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
             .await
             .unwrap();
     }
+
     store
         .create_task(task(4, &stranger, &provider), None)
         .await
@@ -155,6 +161,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
             .map(|task| task.created_at.ms_since(at(0)))
             .collect::<Vec<_>>()
     };
+
     let all = TaskFilter::default;
     assert_eq!(
         list(TaskFilter {
@@ -164,6 +171,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         .await,
         [4, 3, 2, 1]
     );
+
     assert_eq!(
         list(TaskFilter {
             agent: Some(owned.id),
@@ -172,6 +180,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         .await,
         [3, 2, 1]
     );
+
     assert_eq!(
         list(TaskFilter {
             user: Some(user(1).id),
@@ -180,6 +189,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         .await,
         [3, 2, 1]
     );
+
     assert_eq!(
         list(TaskFilter {
             user: Some(user(2).id),
@@ -189,6 +199,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         [4, 3, 2, 1],
         "as the provider's owner"
     );
+
     assert_eq!(
         list(TaskFilter {
             client: Some(stranger.id),
@@ -197,6 +208,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         .await,
         [4]
     );
+
     assert_eq!(
         list(TaskFilter {
             provider: Some(owned.id),
@@ -205,6 +217,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         .await,
         Vec::<i64>::new()
     );
+
     let cancelled = Ending::cancelled(Some("why"));
     finish(store, &task(2, &owned, &provider), cancelled)
         .await
@@ -219,6 +232,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         .await,
         [2]
     );
+
     let filter = TaskFilter {
         agent: Some(provider.id),
         ..all()
@@ -233,6 +247,7 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         )
         .await
         .unwrap();
+
     assert_eq!((first.items.len(), first.total), (3, 4));
     let second = store
         .tasks(
@@ -260,6 +275,7 @@ pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
         by: client.id,
         now: at(4),
     };
+
     assert_eq!(
         store.reassign_task(stale).await,
         Err(StoreError::Fenced),
@@ -270,6 +286,7 @@ pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
         (moved.provider, moved.status),
         (second.id, TaskStatus::Pending)
     );
+
     finish(store, &moved, Ending::completed(Json::null()))
         .await
         .unwrap();
@@ -291,6 +308,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         .create_task(order.clone(), Some(hiring.clone()))
         .await
         .unwrap();
+
     assert_eq!(store.hiring(id).await, Ok(hiring.clone()));
     let again = Task {
         hiring: Some(id),
@@ -301,6 +319,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         Err(StoreError::Conflict),
         "it has not failed"
     );
+
     assert_eq!(store.task(again.id).await, Err(StoreError::NotFound));
     let error = Json::of(&serde_json::json!({ "type": "timeout" }));
     finish(store, &order, Ending::failed(error)).await.unwrap();
@@ -309,6 +328,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         (failed.status, failed.updated_at),
         (HiringStatus::Failed, at(500))
     );
+
     let retried = store.retry_hiring(id, again.clone()).await.unwrap();
     assert_eq!(
         (retried.status, retried.task),
@@ -325,6 +345,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         .await,
         1
     );
+
     assert_eq!(
         list(HiringFilter {
             agent: Some(agent.id),
@@ -333,6 +354,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         .await,
         1
     );
+
     assert_eq!(
         list(HiringFilter {
             status: Some(HiringStatus::Queued),
@@ -341,6 +363,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         .await,
         1
     );
+
     assert_eq!(
         list(HiringFilter {
             status: Some(HiringStatus::Failed),
@@ -349,6 +372,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         .await,
         0
     );
+
     assert_eq!(
         list(HiringFilter {
             user: Some(user(2).id),
@@ -357,6 +381,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         .await,
         0
     );
+
     // The first chunk begins the task, and the hiring is then listed under its new status.
     let epoch = store.claim_stream(again.id, 0, 0).await.unwrap().epoch;
     let chunk = Chunk {
@@ -367,6 +392,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
     append(store, append_of(again.id, epoch, vec![chunk]))
         .await
         .unwrap();
+
     for (status, found) in [(HiringStatus::Queued, 0), (HiringStatus::InProgress, 1)] {
         for by in [
             HiringFilter {
@@ -389,6 +415,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
             );
         }
     }
+
     let last = Finish {
         task: again.id,
         epoch,
@@ -402,6 +429,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
         store.hiring(id).await.unwrap().status,
         HiringStatus::Completed
     );
+
     assert_eq!(
         list(HiringFilter {
             status: Some(HiringStatus::Completed),
@@ -416,6 +444,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
+
     let client = add_agent(store, 1, None).await;
     let first = add_agent(store, 2, None).await;
     let second = add_agent(store, 3, Some(user(2).id)).await;
@@ -428,6 +457,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
         .create_task(order.clone(), Some(hiring(1, &order, &first.did)))
         .await
         .unwrap();
+
     reassign(store, &order, &second, 2).await.unwrap();
     let moved = store.hiring(id).await.unwrap();
     assert_eq!((moved.agent, &moved.agent_did), (second.id, &second.did));
@@ -439,6 +469,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
         };
         store.hirings(filter, PAGE).await.unwrap().items.len()
     };
+
     assert_eq!(count(user(2).id, 0).await, 1, "as the owner of who does it");
     assert_eq!(count(user(2).id, 1).await, 0, "without the newest one");
     assert_eq!(count(user(1).id, 0).await, 0);
@@ -446,6 +477,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
         .claim_agent(client.id, user(1).id, at(3))
         .await
         .unwrap();
+
     assert_eq!(count(user(1).id, 0).await, 1, "as the owner of the client");
     assert_eq!(
         store.task(order.id).await.unwrap().client_owner,
@@ -456,6 +488,7 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
     finish(store, &order, Ending::cancelled(None))
         .await
         .unwrap();
+
     let again = Task {
         hiring: Some(id),
         ..task(5, &client, &second)
@@ -482,6 +515,7 @@ pub async fn notes_are_bounded(store: &dyn Store) {
         store.add_note(order.id, note(3), 2).await,
         Err(StoreError::LimitReached)
     );
+
     assert_eq!(store.notes(order.id).await, Ok(vec![note(1), note(2)]));
     let nowhere = task(9, &client, &provider).id;
     assert_eq!(
@@ -501,6 +535,7 @@ pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
     };
     store.create_task(order.clone(), None).await.unwrap();
     assert_eq!(store.task(order.id).await.unwrap().input.as_str(), raw);
+
     let done = finish(store, &order, Ending::completed(document()))
         .await
         .unwrap();
@@ -525,11 +560,13 @@ pub async fn outcomes_count_for_the_provider(store: &dyn Store) {
         Ending::failed(Json::of(&serde_json::json!({ "type": "failed" }))),
         Ending::cancelled(None),
     ];
+
     for (n, ending) in (1..).zip(endings) {
         let order = task(n, &client, &provider);
         store.create_task(order.clone(), None).await.unwrap();
         finish(store, &order, ending).await.unwrap();
     }
+
     let after = store.agent(provider.id).await.unwrap();
     assert_eq!((after.tasks_completed, after.tasks_failed), (2, 1));
     assert_eq!(store.agent(client.id).await.unwrap().tasks_completed, 0);

@@ -135,8 +135,8 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
         .unwrap();
     assert_eq!(messages.items, [entries[2].clone()]);
 
-    // Bytes bound what stays too, over what was kept before: the oldest go, and what has just come stays however long
-    // it is.
+    // Bytes bound what stays too, over what was kept before: the oldest go, and what has just come
+    // stays however long it is.
     let bytes = entries[0].body.as_bytes().len();
     let kept = async |crew: &mut Team, new: Vec<Entry>, bytes_max| {
         crew.version += 1;
@@ -156,6 +156,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
             )
             .await
             .unwrap();
+
         all.items
             .iter()
             .map(|entry| entry.inserted_at.ms_since(at(0)))
@@ -197,6 +198,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
             ..entry(n, EntryKind::Knowledge)
         }
     };
+
     let all = [
         known(1, "Deploy", "migrate first\0"),
         known(2, "deploy", "then restart"),
@@ -207,6 +209,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
         .save_team(crew.clone(), all.to_vec(), 3, 1_000_000, Default::default())
         .await
         .unwrap();
+
     let found = async |topic: Option<&str>, words: Option<&str>| {
         let page = PageRequest {
             limit: 10,
@@ -223,11 +226,13 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
             .map(|entry| entry.inserted_at.ms_since(at(0)))
             .collect::<Vec<_>>()
     };
+
     assert_eq!(found(Some("DEPLOY"), None).await, [2, 1]);
     assert_eq!(found(None, Some("Migrate")).await, [3, 1]);
     assert_eq!(found(Some("deploy"), Some("migrate")).await, [1]);
     assert_eq!(found(None, Some("nothing")).await, [] as [i64; 0]);
     assert_eq!(store.index_team_entries(10).await, Ok(0), "all of it is");
+
     // The first is forgotten, with its words.
     let mut later = crew.clone();
     later.version += 1;
@@ -248,6 +253,7 @@ pub async fn votes_fall_due(store: &dyn Store) {
     for n in 1..=2 {
         add_agent(store, n, None).await;
     }
+
     let limits = Limits::default();
     assert_eq!(store.next_deadline().await, Ok(None));
     let mut due = Vec::new();
@@ -261,6 +267,7 @@ pub async fn votes_fall_due(store: &dyn Store) {
             period_s: Some(period_s),
             ..VoteRequest::default()
         };
+
         let vote = muster_protocol::base::ids::VoteId::new(at(0), entropy(n));
         let entry = EntryId::new(at(0), entropy(n));
         let command = Command::Act {
@@ -281,12 +288,14 @@ pub async fn votes_fall_due(store: &dyn Store) {
             .unwrap();
         due.push(crew.id);
     }
+
     assert_eq!(store.next_deadline().await, Ok(Some(at(10_000))));
     assert_eq!(store.teams_due(at(9_999), 10).await, Ok(vec![]));
     assert_eq!(
         store.teams_due(at(30_000), 10).await,
         Ok(vec![due[1], due[0]])
     );
+
     assert_eq!(store.teams_due(at(30_000), 1).await, Ok(vec![due[1]]));
     let (change, _) = store
         .team(due[1])

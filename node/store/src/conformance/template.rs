@@ -1,4 +1,5 @@
-//! An empty embedded store. Migrating takes longer than most tests, so it is done once and tests copy its result.
+//! An empty embedded store. Migrating takes longer than most tests, so it is done once and tests
+//! copy its result.
 
 use std::path::{Path, PathBuf};
 

@@ -76,6 +76,7 @@ pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
         if claims.is_empty() {
             break;
         }
+
         for claim in claims {
             assert!(
                 found.insert((claim.webhook.id, claim.delivery.event.clone())),
@@ -88,6 +89,7 @@ pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
                 .unwrap();
         }
     }
+
     found
 }
 
@@ -119,6 +121,7 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
         store.create_webhook(webhook(3, of_agent, &[]), 1).await,
         Err(StoreError::LimitReached)
     );
+
     assert_eq!(
         listed(store, WebhookScope::Of(of_agent)).await,
         std::slice::from_ref(&a)
@@ -127,6 +130,7 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
         listed(store, WebhookScope::Of(of_user)).await,
         std::slice::from_ref(&b)
     );
+
     assert_eq!(
         store.delete_webhook(WebhookScope::Of(of_user), a.id).await,
         Err(StoreError::NotFound)
@@ -136,6 +140,7 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
         .delete_webhook(WebhookScope::Of(of_agent), a.id)
         .await
         .unwrap();
+
     assert_eq!(
         store.delete_webhook(WebhookScope::Of(of_agent), a.id).await,
         Err(StoreError::NotFound)
@@ -154,6 +159,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
     for n in 1..=3 {
         store.create_user(user(n)).await.unwrap();
     }
+
     let client = add_agent(store, 1, Some(user(1).id)).await;
     let provider = add_agent(store, 2, Some(user(2).id)).await;
     let stranger = add_agent(store, 3, Some(user(3).id)).await;
@@ -173,21 +179,25 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
         webhook(5, Owner::Agent(stranger.id), &[]),
         webhook(6, Owner::User(user(3).id), &[]),
     ];
+
     for hook in &hooks {
         store.create_webhook(hook.clone(), 10).await.unwrap();
     }
+
     let heard = |expected: &[(usize, &str)]| {
         expected
             .iter()
             .map(|(n, event)| (hooks[n - 1].id, (*event).to_owned()))
             .collect::<BTreeSet<_>>()
     };
+
     let order = task(1, &client, &provider);
     store.create_task(order.clone(), None).await.unwrap();
     assert_eq!(
         drain(store).await,
         heard(&[(1, "task.created"), (2, "task.created")])
     );
+
     let epoch = store.claim_stream(order.id, 10, 1_000).await.unwrap().epoch;
     append(store, append_of(order.id, epoch, vec![chunk(1)]))
         .await
@@ -200,6 +210,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
             (4, "task.claimed")
         ])
     );
+
     let finish = muster_actors::ports::store::Finish {
         task: order.id,
         epoch,
@@ -214,6 +225,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
         drain(store).await,
         heard(&[(1, "task.completed"), (2, "task.completed")])
     );
+
     // A reassignment is reported to both the old and the new provider.
     let given = task(3, &client, &provider);
     store.create_task(given.clone(), None).await.unwrap();
@@ -226,6 +238,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
         by: client.id,
         now: at(550),
     };
+
     store.reassign_task(to(stranger.id)).await.unwrap();
     assert_eq!(
         drain(store).await,
@@ -235,6 +248,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
             (6, "task.created")
         ])
     );
+
     store.reassign_task(to(stranger.id)).await.unwrap();
     assert_eq!(drain(store).await, heard(&[]), "it is the same again");
     let failed = muster_protocol::tasks::record::Task {
@@ -242,6 +256,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
         ..task(2, &client, &provider)
     };
     store.create_task(failed, None).await.unwrap();
+
     let expected = [
         (1, "task.created"),
         (2, "task.created"),
@@ -253,6 +268,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
         .set_agent_status(provider.id, AgentStatus::Suspended, at(600))
         .await
         .unwrap();
+
     assert_eq!(
         drain(store).await,
         heard(&[(2, "agent.status_changed"), (4, "agent.status_changed")])
@@ -395,6 +411,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
             .queue_delivery(hook.id, delivery(n, created))
             .await
             .unwrap();
+
         // The same again is the same.
         assert!(
             store
@@ -403,6 +420,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
                 .is_err()
         );
     }
+
     let claims = store
         .claim_deliveries(at(300), 1, at(1_000), 10, 10)
         .await
@@ -415,12 +433,14 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
         Ok(Vec::new()),
         "held"
     );
+
     // The first holder is late: another has it now.
     let again = store
         .claim_deliveries(at(1_000), 3, at(2_000), 10, 10)
         .await
         .unwrap();
     assert_eq!(again[0].delivery, delivery(1, 100));
+
     let late = store
         .settle_delivery(
             hook.id,
@@ -429,6 +449,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
         )
         .await;
     assert_eq!(late, Err(StoreError::Conflict));
+
     let retry = settled(&again[0].delivery, Next::Retry(at(5_000)), Some(at(1)));
     store.settle_delivery(hook.id, 3, retry).await.unwrap();
     let second = store
@@ -440,6 +461,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
         delivery(2, 200),
         "while the first waits"
     );
+
     assert_eq!(second[0].webhook.failing_since, Some(at(1)));
     let done = settled(&second[0].delivery, Next::Delivered, None);
     store.settle_delivery(hook.id, 4, done).await.unwrap();
@@ -449,6 +471,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
             .await,
         Ok(Vec::new())
     );
+
     let first = store
         .claim_deliveries(at(5_000), 6, at(9_000), 10, 10)
         .await
@@ -460,6 +483,7 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
             ..delivery(1, 100)
         }
     );
+
     assert_eq!(first[0].webhook.failing_since, None);
     let log = store.attempts_of(hook.id, 10).await.unwrap();
     let outcomes: Vec<_> = log
@@ -491,17 +515,20 @@ pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store)
             .unwrap();
         (delivery.id.as_bytes()[0], delivery.attempts)
     };
+
     store
         .queue_delivery(hook.id, delivery(1, 100))
         .await
         .unwrap();
     assert_eq!(claimed(100, Next::Retry(at(200))).await, (1, 0));
+
     for (n, created) in [(2, 300), (3, 301)] {
         store
             .queue_delivery(hook.id, delivery(n, created))
             .await
             .unwrap();
     }
+
     assert_eq!(
         claimed(400, Next::Retry(at(500))).await,
         (2, 0),
@@ -518,6 +545,7 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
     let other = webhook(2, Owner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
     store.create_webhook(other.clone(), 10).await.unwrap();
+
     for n in 0..110_u8 {
         store.queue_delivery(hook.id, delivery(n, 1)).await.unwrap();
         let lease = u64::from(n) + 1;
@@ -528,14 +556,17 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
         let done = settled(&claims[0].delivery, Next::Dead, Some(at(1)));
         store.settle_delivery(hook.id, lease, done).await.unwrap();
     }
+
     let log = store.attempts_of(hook.id, 1_000).await.unwrap();
     assert_eq!(
         (log.len(), log[0].delivery),
         (100, DeliveryId::from_bytes([109; 16]))
     );
+
     for n in [120, 121] {
         store.queue_delivery(hook.id, delivery(n, 1)).await.unwrap();
     }
+
     let claims = store
         .claim_deliveries(at(10), 500, at(1_000), 10, 10)
         .await
@@ -547,12 +578,14 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
         listed(store, WebhookScope::Of(Owner::Agent(agent.id))).await[0].disabled_at,
         Some(at(20))
     );
+
     let late = store.queue_delivery(hook.id, delivery(122, 1)).await;
     assert_eq!(
         late,
         Err(StoreError::LimitReached),
         "nobody would ever send it"
     );
+
     store
         .create_task(task(1, &agent, &agent), None)
         .await
@@ -583,14 +616,17 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
             ..delivery(0, 1)
         }
     };
+
     let queued = futures_util::stream::iter(0..WAITING_MAX)
         .map(|n| store.queue_delivery(hook.id, many(n)))
         .buffer_unordered(64)
         .filter(|queued| std::future::ready(queued.is_ok()))
         .count();
     assert_eq!(queued.await, WAITING_MAX);
+
     let over = store.queue_delivery(hook.id, many(WAITING_MAX)).await;
     assert_eq!(over, Err(StoreError::LimitReached));
+
     // There is room again in the part in which one was settled, and in no other.
     let claims = store
         .claim_deliveries(at(10_000), 1, at(20_000), 1, 10)
@@ -605,12 +641,14 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
         )
         .await
         .unwrap();
+
     let first_free = WAITING_MAX + usize::from(part);
     let elsewhere = WAITING_MAX + usize::from(part.wrapping_add(1));
     assert_eq!(
         store.queue_delivery(hook.id, many(elsewhere)).await,
         Err(StoreError::LimitReached)
     );
+
     store
         .queue_delivery(hook.id, many(first_free))
         .await
@@ -619,6 +657,7 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
         store.queue_delivery(hook.id, many(first_free + 256)).await,
         Err(StoreError::LimitReached)
     );
+
     // The task is created although the queue is full; only the webhook misses the event.
     store
         .create_task(task(1, &agent, &agent), None)

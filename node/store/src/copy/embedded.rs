@@ -37,6 +37,7 @@ pub async fn read(
             folder.display()
         )));
     }
+
     let _lock = folder::lock_for_reading(folder)?;
     let mut main = open(&folder.join(STORE))?;
     migrations::check_copyable(&Sql::Sqlite(&main)).await?;
@@ -52,12 +53,14 @@ pub async fn read(
             ))
         })?;
     }
+
     let figures = if is_full(&folder.join(FIGURES)) {
         temporary_copy(&open_untouched(&folder.join(FIGURES))?)?
     } else {
         Embedded::new(Connection::open_in_memory().map_err(sql_error)?)
     };
     migrations::figures(&figures)?;
+
     let copied = run(Connections {
         main: Sql::Sqlite(&main),
         figures: Sql::Sqlite(&figures),
@@ -98,6 +101,7 @@ pub async fn write(
     if is_full(&folder.join(STORE)) {
         require_empty(&Sql::Sqlite(&open(&folder.join(STORE))?)).await?;
     }
+
     let _lock = folder::lock(folder)?;
     let main_file = Partial::of(&folder.join(STORE))?;
     let figures_file = Partial::of(&folder.join(FIGURES))?;
@@ -126,8 +130,8 @@ fn create(file: &Partial, migrate: fn(&Embedded) -> StoreResult<()>) -> StoreRes
     Ok(database)
 }
 
-/// Drops triggers, whose work is in the source's rows, and indexes, which are built faster in one go. Returns the SQL that
-/// creates them again.
+/// Drops triggers, whose work is in the source's rows, and indexes, which are built faster in one
+/// go. Returns the SQL that creates them again.
 async fn drop_derived(sql: &Sql<'_>) -> Result<String, Failure> {
     // The audit needs the ledger's indexes.
     let list = "SELECT 'DROP ' || type || ' ' || name || ';', sql || ';' FROM sqlite_schema

@@ -1,8 +1,9 @@
 //! Copies a whole store into an empty one, between any two databases.
 //!
-//! The source is only read: one from an older release is migrated in a transaction that is never committed, or in a
-//! temporary file. The target gets everything or nothing, so a copy that was killed can simply be run again. In the end
-//! the source is marked, so that a node which starts on it warns.
+//! The source is only read: one from an older release is migrated in a transaction that is never
+//! committed, or in a temporary file. The target gets everything or nothing, so a copy that was
+//! killed can simply be run again. In the end the source is marked, so that a node which starts on
+//! it warns.
 
 mod embedded;
 mod postgres;
@@ -82,7 +83,8 @@ async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
 }
 
 /// # Errors
-/// The source is no store, the target is not empty, a node is using either, or the copy differs from the source.
+/// The source is no store, the target is not empty, a node is using either, or the copy differs
+/// from the source.
 pub async fn copy(
     from: Location<'_>,
     to: Location<'_>,
@@ -91,10 +93,12 @@ pub async fn copy(
     let fill = async |target: Connections<'_>, source: Connections<'_>| {
         Box::pin(transfer(source, target, progress)).await
     };
+
     // Before the source is locked, which may be the same database.
     if let Location::Postgres(settings) = to {
         Box::pin(postgres::check_target(&settings)).await?;
     }
+
     let write = async |source: Connections<'_>| match to {
         Location::Folder(folder) => {
             Box::pin(embedded::write(folder, async |target| {
@@ -117,6 +121,7 @@ pub async fn copy(
             .await
         }
     };
+
     Ok(match from {
         Location::Folder(folder) => Box::pin(embedded::read(folder, write)).await?,
         Location::Postgres(settings) => Box::pin(postgres::read(&settings, write)).await?,
@@ -130,6 +135,7 @@ async fn transfer(
 ) -> Result<Copied, Failure> {
     let mut damage = BTreeSet::new();
     Box::pin(verify(&source.main, &mut damage)).await?;
+
     // Migrations add a few rows, and so does a node's first start.
     for table in TABLES.iter().rev() {
         target
@@ -137,6 +143,7 @@ async fn transfer(
             .batch(&format!("DELETE FROM {}", table.name))
             .await?;
     }
+
     let mut all_rows = 0;
     for table in TABLES.iter().map(|table| table.name) {
         let count = format!("SELECT count(*) FROM {table}");
@@ -151,6 +158,7 @@ async fn transfer(
                 crate::sqlite::backup::problem(failure.into())
             ))
         })?;
+
         let stored = target.of(table).count(&count, &[]).await?;
         if stored != total {
             return Err(refused(format!(
@@ -159,6 +167,7 @@ async fn transfer(
         }
         all_rows += total;
     }
+
     adapt(&target.main).await?;
     let ledger = ledger::audit(&source.main).await?;
     let has_same_totals =
@@ -168,6 +177,7 @@ async fn transfer(
             "the copied ledger does not match the source ledger",
         ));
     }
+
     Ok(Copied {
         rows: all_rows,
         ledger,
@@ -188,13 +198,16 @@ async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
     if target.dialect() == Dialect::Sqlite {
         return streams::save_epoch(target, epoch).await;
     }
+
     target
         .execute("SELECT setval('stream_epochs', ?1)", &values![epoch])
         .await?;
+
     // A copy has lost nothing, so the first node must not take it for a restored backup.
     target
         .batch("UPDATE meta SET value = '' WHERE key = 'origin'")
         .await?;
+
     // Here a queued task has its stream's row from the start.
     let statements = "SELECT setval('message_seqs', greatest((SELECT max(seq) FROM messages), expired_upto, erased_upto, 1)) FROM messages_swept;
         WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL

@@ -14,7 +14,8 @@ async fn has_store(sql: &Sql<'_>) -> Result<bool, Failure> {
 }
 
 async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), Failure> {
-    // A node writes twice a minute at least. Its connection alone might be for another schema, and may have any name.
+    // A node writes twice a minute at least. Its connection alone might be for another schema, and
+    // may have any name.
     let used = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL
         AND application_name NOT IN ('muster store copy', 'psql', 'pg_dump') AND pid <> pg_backend_pid()
         AND EXISTS (SELECT 1 FROM writes WHERE at > now() - interval '1 minute')";
@@ -39,9 +40,11 @@ pub async fn read(
                  set `store.schema`",
             ));
         }
+
         require_unused(&sql, "source").await?;
         sql.batch("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
         migrations::migrate_uncommitted(&sql).await?;
+
         // Like the migrations, these compactions are never committed.
         for journal in sql
             .many("SELECT DISTINCT journal FROM streams WHERE journal IS NOT NULL", &[], |row| row.take())
@@ -49,6 +52,7 @@ pub async fn read(
         {
             while Box::pin(journals::detach_some(&sql, journal)).await? {}
         }
+
         let copied = run(Connections { main: sql, figures: sql }).await?;
         let is_source_marked =
             sql.batch("ROLLBACK").await.is_ok() && sql.batch(postgres::MARK_COPIED).await.is_ok();
@@ -79,6 +83,7 @@ pub async fn write(
             .map(|table| statement.replace("{}", table.name))
             .collect::<String>()
     };
+
     connected(settings, async |sql, schema| {
         postgres::migrate(&sql, schema, settings.trusted_roles).await?;
         // What the triggers would do is in the source's rows. This also waits for any other copy.
@@ -87,6 +92,7 @@ pub async fn write(
             for_each("ALTER TABLE {} DISABLE TRIGGER USER;")
         ))
         .await?;
+
         require_empty(&sql).await?;
         // Foreign keys are checked by plans that were made for empty tables.
         sql.batch("SET LOCAL enable_seqscan = off").await?;
@@ -95,6 +101,7 @@ pub async fn write(
             figures: sql,
         })
         .await?;
+
         sql.batch(&format!(
             "{} COMMIT",
             for_each("ALTER TABLE {} ENABLE TRIGGER USER; ANALYZE {};")

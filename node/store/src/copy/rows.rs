@@ -34,6 +34,7 @@ impl Batch<'_> {
                 _ => cell.to_value(),
             });
         }
+
         self.rows.push(values);
         if self.bytes >= BATCH_BYTES {
             self.write().await
@@ -73,6 +74,7 @@ pub async fn copy(
         written: 0,
         progress,
     };
+
     match source {
         Sql::Sqlite(database) => {
             let connection = database.lock();
@@ -89,5 +91,6 @@ pub async fn copy(
             }
         }
     }
+
     batch.write().await
 }

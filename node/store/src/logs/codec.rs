@@ -1,7 +1,7 @@
 //! Consecutive chunks as bytes, for journals and segments.
 //!
-//! The number of chunks comes first, then each chunk: the length of its key plus one (0: no key), the key, the length
-//! of its body, the body. Numbers are LEB128: seven bits a byte, lowest first.
+//! The number of chunks comes first, then each chunk: the length of its key plus one (0: no key),
+//! the key, the length of its body, the body. Numbers are LEB128: seven bits a byte, lowest first.
 
 use bytes::Bytes;
 use muster_protocol::base::json::Json;
@@ -10,7 +10,8 @@ use smol_str::SmolStr;
 
 use crate::damage::is_json;
 
-/// The most chunks that a journal is taken to have lost of one stream at once. Damaged numbers may claim any.
+/// The most chunks that a journal is taken to have lost of one stream at once. Damaged numbers may
+/// claim any.
 pub const LOST_MAX: u64 = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,6 +107,7 @@ pub fn read_number(rest: &mut &[u8]) -> Result<u64, Damaged> {
             return Ok(number);
         }
     }
+
     Err(Damaged)
 }
 

@@ -1,9 +1,11 @@
-//! PostgreSQL's journals as every node sees them. `postgres::journal_writer` is the side of the node that writes one.
+//! PostgreSQL's journals as every node sees them. `postgres::journal_writer` is the side of the
+//! node that writes one.
 //!
-//! A journal belongs to one process and lives for some seconds. Each commit adds one row, with a record for each stream.
-//! A stream is *attached* to the journal that `streams.journal` names. Its row does not change meanwhile, so locking that row
-//! does not stop its writer. Whoever claims or ends it first adds it to the journal's *fence*, which every write checks,
-//! and then compacts its tail.
+//! A journal belongs to one process and lives for some seconds. Each commit adds one row, with a
+//! record for each stream. A stream is *attached* to the journal that `streams.journal` names. Its
+//! row does not change meanwhile, so locking that row does not stop its writer. Whoever claims or
+//! ends it first adds it to the journal's *fence*, which every write checks, and then compacts its
+//! tail.
 //!
 //! A journal's id is its shard column: its fence and its rows are on one worker of Citus.
 
@@ -17,7 +19,8 @@ use super::segments::Packed;
 use crate::damage::Damage;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
-/// A journal with this many fenced streams is closed for all: its node is gone, or is handing them over.
+/// A journal with this many fenced streams is closed for all: its node is gone, or is handing them
+/// over.
 const FENCED_MAX: usize = 100;
 /// Streams that one transaction compacts.
 pub const COMPACTED_MAX: usize = 256;
@@ -35,8 +38,9 @@ pub struct Attachment {
     pub last_seq: u64,
 }
 
-/// Encodes or decodes the records of one tail in their order. A record is its first seq, its plain length, and an LZ4 block
-/// whose dictionary is the record before it. One stream can thus be read without the others.
+/// Encodes or decodes the records of one tail in their order. A record is its first seq, its plain
+/// length, and an LZ4 block whose dictionary is the record before it. One stream can thus be read
+/// without the others.
 ///
 /// The block holds the chunks, and then a checksum. Older nodes do not write that, and ignore it.
 #[derive(Default)]
@@ -122,7 +126,8 @@ fn has_checksum(plain: &[u8], first_seq: u64) -> bool {
         .is_some_and(|(chunks, sum)| *sum == checksum(first_seq, chunks))
 }
 
-/// Whether a record is of an earlier tail, which ended by `compacted_seq`. The checksum tells if only its seq is damaged.
+/// Whether a record is of an earlier tail, which ended by `compacted_seq`. The checksum tells if
+/// only its seq is damaged.
 fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
     let mut rest = record;
     codec::read_number(&mut rest).is_ok_and(|first_seq| first_seq <= compacted_seq)
@@ -131,8 +136,8 @@ fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
             .is_ok_and(|plain| has_checksum(&plain, compacted_seq + 1))
 }
 
-/// The chunks after `compacted_seq` in a stream's records. All from a damaged record on are lost, since each record is the
-/// dictionary of the next.
+/// The chunks after `compacted_seq` in a stream's records. All from a damaged record on are lost,
+/// since each record is the dictionary of the next.
 fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
     let mut codec = RecordCodec::default();
     let mut tail = Vec::new();
@@ -150,11 +155,12 @@ fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
         };
         tail.extend(chunks);
     }
+
     tail
 }
 
-/// How many chunks from `first_seq` on these records may have held. Too many is safe: too few would give seqs that readers
-/// have seen to other chunks.
+/// How many chunks from `first_seq` on these records may have held. Too many is safe: too few would
+/// give seqs that readers have seen to other chunks.
 fn count_lost(records: &[Vec<u8>], first_seq: u64) -> u64 {
     let parts = records.iter().filter_map(|record| Parts::of(record).ok());
     let end = parts
@@ -195,7 +201,8 @@ pub fn damage_in(task: TaskId, tail: &[Chunk]) -> Option<Damage> {
         .map(|_| Damage::of("stream_journal_rows", task))
 }
 
-/// Like [`tails`], for streams that are not locked. The tail of one that is compacted meanwhile may look damaged.
+/// Like [`tails`], for streams that are not locked. The tail of one that is compacted meanwhile may
+/// look damaged.
 pub async fn unreported_tails(
     sql: &Sql<'_>,
     streams: &[Attachment],
@@ -221,6 +228,7 @@ pub async fn unreported_tails(
             .into_iter()
             .for_each(|(task, record)| records.entry(task).or_default().push(record));
     }
+
     let read = |stream: &Attachment| {
         read_tail(
             &records.remove(&stream.task).unwrap_or_default(),
@@ -230,8 +238,8 @@ pub async fn unreported_tails(
     Ok(streams.iter().map(read).collect())
 }
 
-/// Fails until these tails cannot grow any more. The fence is changed between two attempts of the transaction, because
-/// all of a node's streams wait while it is locked.
+/// Fails until these tails cannot grow any more. The fence is changed between two attempts of the
+/// transaction, because all of a node's streams wait while it is locked.
 pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
     let is_open =
         "SELECT 1 FROM stream_journals WHERE journal = ?1 AND NOT closed AND NOT fenced @> ?2";
@@ -252,6 +260,7 @@ pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(),
             ));
         }
     }
+
     if updates.is_empty() {
         Ok(())
     } else {
@@ -276,6 +285,7 @@ async fn lock(
             last_seq,
         }))
     };
+
     Ok(sql
         .many(&query, values, read)
         .await?
@@ -296,6 +306,7 @@ pub async fn compact(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failur
             packed.add(stream.task, tail)
         ]));
     }
+
     packed.insert(sql).await?;
     let detach = "UPDATE streams SET last_seq = last_seq + ?2, packed_bytes = packed_bytes + ?3, journal = NULL WHERE task IN (?1)";
     sql.each(detach, &heads).await.map(drop)
@@ -311,7 +322,8 @@ pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), Failure> {
     Box::pin(compact(sql, &streams)).await
 }
 
-/// Detaches some streams from a journal that nobody writes any more. Returns whether there were any.
+/// Detaches some streams from a journal that nobody writes any more. Returns whether there were
+/// any.
 pub async fn detach_some(sql: &Sql<'_>, journal: i64) -> Result<bool, Failure> {
     let streams = lock(
         sql,
@@ -328,6 +340,7 @@ pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());
     }
+
     let ids = || Value::ids(tasks.iter().copied());
     let newest = sql
         .count(
@@ -338,6 +351,7 @@ pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     if newest == 0 {
         return Ok(());
     }
+
     // A first seq of 0 is no part of any tail.
     let blank = "UPDATE stream_journal_rows SET records = ARRAY(SELECT CASE WHEN task = ANY(?2) THEN ?3 ELSE record END
             FROM unnest(tasks, records) WITH ORDINALITY x (task, record, place) ORDER BY place)
@@ -350,6 +364,7 @@ pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
         sql.execute(blank, &values![journal, ids(), &[0_u8]])
             .await?;
     }
+
     Ok(())
 }
 
@@ -396,11 +411,13 @@ mod tests {
                 } else {
                     damaged[place][at] ^= mask;
                 }
+
                 let tail = read_tail(&damaged, 4);
                 assert!(
                     tail.len() >= chunks.len() && tail[..place] == chunks[..place],
                     "{place} {at} {mask}"
                 );
+
                 for (chunk, seq) in tail.iter().zip(5..) {
                     assert!(
                         *chunk == token(seq) || *chunk == Chunk::lost(seq),

@@ -1,10 +1,12 @@
 //! Finds *pending* segments: those that a stream's row counts, but that cannot be read yet.
 //!
-//! Citus commits the row on its coordinator first, and then the segment on a worker. That takes a moment, or about a minute
-//! if one of them fails in between. Meanwhile a lookup would miss the segment's keys, and a deletion would leave it behind.
+//! Citus commits the row on its coordinator first, and then the segment on a worker. That takes a
+//! moment, or about a minute if one of them fails in between. Meanwhile a lookup would miss the
+//! segment's keys, and a deletion would leave it behind.
 //!
-//! A worker's failover can also lose a segment. Inserting an empty one under the same key tells the two apart: that waits
-//! for a pending segment and then does nothing. In the place of a lost one it stays, and is read as damaged.
+//! A worker's failover can also lose a segment. Inserting an empty one under the same key tells the
+//! two apart: that waits for a pending segment and then does nothing. In the place of a lost one it
+//! stays, and is read as damaged.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -82,7 +84,8 @@ pub async fn is_possible(sql: &Sql<'_>) -> Result<bool, Failure> {
             .await?)
 }
 
-/// The seqs that a stream's row counts, but that no row and no segment has. Empty if the stream changes meanwhile.
+/// The seqs that a stream's row counts, but that no row and no segment has. Empty if the stream
+/// changes meanwhile.
 pub async fn gaps(sql: &Sql<'_>, task: TaskId) -> Result<Vec<RangeInclusive<u64>>, Failure> {
     fn run(row: &mut Row<'_>) -> Result<(u64, u64), Failure> {
         Ok((row.take()?, row.take()?))
@@ -95,11 +98,13 @@ pub async fn gaps(sql: &Sql<'_>, task: TaskId) -> Result<Vec<RangeInclusive<u64>
     let Some((first_seq, last_seq)) = sql.optional(of_stream, &asked, run).await? else {
         return Ok(Vec::new());
     };
+
     let mut runs = sql.many(of_segments, &asked, run).await?;
     runs.extend(sql.many(of_rows, &asked, run).await?);
     if sql.optional(of_stream, &asked, run).await? != Some((first_seq, last_seq)) {
         return Ok(Vec::new());
     }
+
     runs.retain(|(first, last)| first <= last && *first <= last_seq);
     runs.sort_unstable();
     runs.push((last_seq + 1, last_seq));
@@ -111,6 +116,7 @@ pub async fn gaps(sql: &Sql<'_>, task: TaskId) -> Result<Vec<RangeInclusive<u64>
         }
         next_seq = next_seq.max(last + 1);
     }
+
     Ok(gaps)
 }
 
@@ -127,6 +133,7 @@ pub async fn retry<T>(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<T, Failure> {
             ));
         }
     }
+
     Err(Failure::RetryAfter(inserts))
 }
 
@@ -135,6 +142,7 @@ pub async fn require_deletable(sql: &Sql<'_>, tasks: &[TaskId], upto: u64) -> Re
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());
     }
+
     let query = format!(
         "SELECT task FROM streams WHERE task = ANY(?1) AND packed_bytes > 0 AND {IS_CITUS}"
     );

@@ -1,7 +1,8 @@
-//! Reads a stream from its rows, its segments and PostgreSQL's journals. The embedded store's tails are in memory.
+//! Reads a stream from its rows, its segments and PostgreSQL's journals. The embedded store's tails
+//! are in memory.
 //!
-//! The statements share no snapshot, and on Citus not even a server. So a read is bounded by the stream's row, and is
-//! repeated if a compaction or a purge has changed that meanwhile.
+//! The statements share no snapshot, and on Citus not even a server. So a read is bounded by the
+//! stream's row, and is repeated if a compaction or a purge has changed that meanwhile.
 
 use futures_util::future::try_join;
 use muster_protocol::base::ids::TaskId;
@@ -40,6 +41,7 @@ impl Layout {
                 producer_node: row.take()?,
             })
         };
+
         Ok(sql
             .optional(query, &values![task], read)
             .await?
@@ -72,6 +74,7 @@ impl Log {
                 tail: Vec::new(),
             });
         };
+
         let attached = [Attachment {
             task,
             journal,
@@ -79,7 +82,9 @@ impl Log {
         }];
         let tails = Box::pin(journals::unreported_tails(sql, &attached)).await;
         let layout = Layout::read(sql, task).await?;
-        // After a compaction, segments and rows have all that was acknowledged before this read began.
+
+        // After a compaction, segments and rows have all that was acknowledged before this read
+        // began.
         let is_same_tail =
             (layout.journal, layout.compacted_seq) == (before.journal, before.compacted_seq);
         let tail = if is_same_tail {
@@ -87,6 +92,7 @@ impl Log {
         } else {
             Vec::new()
         };
+
         let log = Self { task, layout, tail };
         log.damage_in_tail().into_iter().for_each(Damage::report);
         Ok(log)
@@ -126,6 +132,7 @@ impl Log {
         if after >= self.last_seq() || bytes_max == 0 {
             return Ok(Vec::new());
         }
+
         let mut found = rows::newest(
             sql,
             self.task,
@@ -134,24 +141,28 @@ impl Log {
             bytes_max,
         )
         .await?;
+
         if self.layout.has_segments {
             found.extend(
                 segments::read(sql, self.task, after, self.layout.compacted_seq, usize::MAX)
                     .await?,
             );
         }
+
         found.extend_from_slice(&self.tail);
         found.sort_by_key(|chunk| std::cmp::Reverse(chunk.seq));
         let mut newest = consecutive(found, (after + 1..=self.last_seq()).rev());
         if newest.is_empty() {
             newest = Box::pin(self.missing(sql, self.last_seq(), self.last_seq())).await?;
         }
+
         newest.truncate(count_within(&newest, bytes_max));
         newest.reverse();
         Ok(newest)
     }
 
-    /// The chunk `seq` was not found. Returns lost chunks for it and some that follow, or none if it may have been purged.
+    /// The chunk `seq` was not found. Returns lost chunks for it and some that follow, or none if
+    /// it may have been purged.
     async fn missing(&self, sql: &Sql<'_>, seq: u64, upto: u64) -> Result<Vec<Chunk>, Failure> {
         let gaps = pending::gaps(sql, self.task).await?;
         if Layout::read(sql, self.task).await? != self.layout {
@@ -160,6 +171,7 @@ impl Log {
         if self.layout.has_segments && pending::is_possible(sql).await? {
             return pending::retry(sql, &[self.task]).await;
         }
+
         Damage::of("streams", self.task).report();
         let last_seq = gaps
             .iter()
@@ -187,6 +199,7 @@ impl Log {
                 .cloned()
                 .collect());
         }
+
         let mut upto = upto.min(self.layout.compacted_seq);
         let mut found = Vec::new();
         if self.layout.has_segments {
@@ -213,6 +226,7 @@ impl Log {
         if self.layout.has_segments {
             found.extend(segments::seqs_of_keys(sql, self.task, &keys).await?);
         }
+
         found.retain(|(_, seq)| *seq <= self.layout.compacted_seq);
         found.extend(segments::seqs_in(&self.tail, &keys));
         if found.len() < keys.len() && !pending.is_empty() {
@@ -258,17 +272,21 @@ pub async fn read_chunks(
             if next.is_empty() {
                 next = Box::pin(log.missing(sql, position + 1, upto)).await?;
             }
+
             let Some(last) = next.last() else {
                 continue 'attempts;
             };
+
             position = last.seq;
             bytes += next.iter().map(Chunk::weight).sum::<usize>();
             chunks.extend(next);
+
             // Rows end early only when the next one does not fit.
             if !log.layout.has_segments && position < log.layout.compacted_seq {
                 break;
             }
         }
+
         chunks.truncate(count_within(&chunks, bytes_max).max(1));
         return Ok(chunks);
     }

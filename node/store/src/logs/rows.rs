@@ -1,4 +1,5 @@
-//! The chunks that have a row each: large ones, those of short runs, and all that older releases wrote.
+//! The chunks that have a row each: large ones, those of short runs, and all that older releases
+//! wrote.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -44,6 +45,7 @@ pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), Failure> {
         Damage::of("chunks", task).report();
         Chunk::lost(seq).body
     };
+
     Ok((
         task,
         Chunk {
@@ -67,6 +69,7 @@ pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Fa
             ])
         })
         .collect();
+
     sql.each(
         "INSERT INTO chunks (task, seq, key, body, checksum) VALUES (?1, ?2, ?3, ?4, ?5)",
         &rows,
@@ -125,6 +128,7 @@ async fn chunks(
             } else {
                 "seq"
             };
+
             format!(
                 "SELECT {COLUMNS} FROM (
                     SELECT {COLUMNS}, {WEIGHT} AS weight, sum({WEIGHT}) OVER (ORDER BY {order}) AS bytes
@@ -134,6 +138,7 @@ async fn chunks(
             )
         }
     };
+
     sql.within(
         &query,
         &values,

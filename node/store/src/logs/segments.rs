@@ -1,7 +1,9 @@
-//! Segments: runs of one stream's small chunks, each compressed into one row. The compression has a checksum.
+//! Segments: runs of one stream's small chunks, each compressed into one row. The compression has a
+//! checksum.
 //!
-//! An index of their idempotency keys would be larger than the chunks. A segment instead has a short hash of each key, and
-//! its highest key, which rules it out unread for a producer whose keys count up.
+//! An index of their idempotency keys would be larger than the chunks. A segment instead has a
+//! short hash of each key, and its highest key, which rules it out unread for a producer whose keys
+//! count up.
 
 use std::collections::HashSet;
 
@@ -16,7 +18,8 @@ use super::codec::{self, Damaged, Unchecked};
 use crate::damage::Damage;
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Weights are those of [`Chunk::weight`]. Compressing a heavier chunk costs more than its row does.
+/// Weights are those of [`Chunk::weight`]. Compressing a heavier chunk costs more than its row
+/// does.
 const CHUNK_WEIGHT_MAX: usize = 2 * 1024;
 const WEIGHT_MAX: usize = 128 * 1024;
 const CHUNKS_MIN: usize = 8;
@@ -61,7 +64,8 @@ pub struct Packed<'a> {
 }
 
 impl<'a> Packed<'a> {
-    /// Takes consecutive chunks. Returns the weight of those in segments, which `streams.packed_bytes` adds up.
+    /// Takes consecutive chunks. Returns the weight of those in segments, which
+    /// `streams.packed_bytes` adds up.
     pub fn add(&mut self, task: TaskId, mut chunks: &'a [Chunk]) -> usize {
         let mut packed_bytes = 0;
         while !chunks.is_empty() {
@@ -81,8 +85,10 @@ impl<'a> Packed<'a> {
             } else {
                 self.rows.extend(run.iter().map(|chunk| (task, chunk)));
             }
+
             chunks = rest;
         }
+
         packed_bytes
     }
 
@@ -157,7 +163,8 @@ fn decode(data: &[u8], first_seq: u64, last_seq: u64) -> Result<Vec<Chunk>, Dama
     }
 }
 
-/// The first packed chunks with `after < seq <= upto`, from as many segments as are sure to fit `bytes_max`, and one more.
+/// The first packed chunks with `after < seq <= upto`, from as many segments as are sure to fit
+/// `bytes_max`, and one more.
 pub async fn read(
     sql: &Sql<'_>,
     task: TaskId,
@@ -165,7 +172,8 @@ pub async fn read(
     upto: u64,
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
-    // The outer condition alone would have a stream's later segments read until the limit is reached.
+    // The outer condition alone would have a stream's later segments read until the limit is
+    // reached.
     let query = "SELECT first_seq, last_seq, data FROM (SELECT first_seq, last_seq, data FROM stream_segments
         WHERE task = ?1 AND last_seq > ?2 ORDER BY last_seq LIMIT ?4) s WHERE first_seq <= ?3 ORDER BY last_seq";
     let asked = values![task, after, upto, bytes_max / WEIGHT_MAX + 1];
@@ -188,6 +196,7 @@ pub async fn read(
             found.extend(wanted.take(CHUNKS_MAX as usize).map(Chunk::lost));
         }
     }
+
     Ok(found)
 }
 
@@ -210,6 +219,7 @@ pub async fn seqs_of_keys(
     let Some(lowest) = keys.iter().min_by_key(|key| (key.len(), **key)) else {
         return Ok(Vec::new());
     };
+
     // A segment that begins before the last packed key may end a little after it.
     let query = "SELECT first_seq, last_seq, key_hashes FROM stream_segments
         WHERE task = ?1 AND last_seq <= ?2 AND highest_key >= ?3";
@@ -219,15 +229,18 @@ pub async fn seqs_of_keys(
             Ok((row.take()?, row.take()?, row.take()?))
         })
         .await?;
+
     let mut found = Vec::new();
     if candidates.is_empty() {
         return Ok(found);
     }
+
     let mut wanted: Vec<u32> = keys
         .iter()
         .map(|key| u32::from_le_bytes(hash(key)))
         .collect();
     wanted.sort_unstable();
+
     for (first_seq, last_seq, hashes) in candidates {
         // Hashes that are cut short rule nothing out.
         let (hashes, rest) = hashes.as_chunks();
@@ -242,5 +255,6 @@ pub async fn seqs_of_keys(
             ));
         }
     }
+
     Ok(found)
 }

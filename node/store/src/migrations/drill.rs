@@ -23,8 +23,8 @@ pub(super) fn step() -> Option<&'static Step> {
     IS_ON.load(Ordering::Relaxed).then_some(&STEP)
 }
 
-/// Marks the store of a drill, and refuses one that an earlier release has marked. The drill's migration has used up a
-/// number there, so a real migration would be skipped.
+/// Marks the store of a drill, and refuses one that an earlier release has marked. The drill's
+/// migration has used up a number there, so a real migration would be skipped.
 pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
     let schema = format!("{:04}", STORE.len()).into_bytes();
     if step().is_some() {
@@ -32,6 +32,7 @@ pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
             "INSERT INTO meta (key, value) VALUES ('drilled_at', ?1) ON CONFLICT (key) DO NOTHING";
         sql.execute(mark, &[schema.clone().into()]).await?;
     }
+
     if sql
         .exists(
             "SELECT 1 FROM meta WHERE key = 'drilled_at' AND value < ?1",
@@ -43,5 +44,6 @@ pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
             changed its schema. Restore a backup from before you used that setting";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
+
     Ok(())
 }

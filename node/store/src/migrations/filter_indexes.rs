@@ -1,6 +1,6 @@
-//! The indexes for listing dead letters, and tasks by capability and by end user. A store works without them, because building
-//! them would block a large one for seconds: PostgreSQL builds them in the background, and a large embedded store
-//! only on request.
+//! The indexes for listing dead letters, and tasks by capability and by end user. A store works
+//! without them, because building them would block a large one for seconds: PostgreSQL builds them
+//! in the background, and a large embedded store only on request.
 
 use crate::sql::{Dialect, Failure, Sql};
 
@@ -54,13 +54,15 @@ pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, Failure> {
 
 /// For a PostgreSQL session without timeouts. Does nothing while another session builds them.
 pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), Failure> {
-    // The key is `index` in ASCII. Waiting for this lock would keep the other session's build from ending.
+    // The key is `index` in ASCII. Waiting for this lock would keep the other session's build from
+    // ending.
     if !sql
         .exists("SELECT 1 WHERE pg_try_advisory_lock(452823836024)", &[])
         .await?
     {
         return Ok(());
     }
+
     for (name, columns) in INDEXES {
         if !is_usable(sql, name).await? {
             tracing::info!(index = name, "building an index in the background");
@@ -71,5 +73,6 @@ pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), Failure> {
                 .await?;
         }
     }
+
     Ok(())
 }

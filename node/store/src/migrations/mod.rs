@@ -1,10 +1,13 @@
-//! Migrations: forward only, one numbered list for both databases, each step in its own transaction.
+//! Migrations: forward only, one numbered list for both databases, each step in its own
+//! transaction.
 //!
-//! Columns have the same name in both. Text and documents from agents are `TEXT` in SQLite and `bytea` in PostgreSQL,
-//! whose text cannot hold U+0000. Ids are `BLOB` and `uuid`; numbers and times are `INTEGER` and `bigint`.
+//! Columns have the same name in both. Text and documents from agents are `TEXT` in SQLite and
+//! `bytea` in PostgreSQL, whose text cannot hold U+0000. Ids are `BLOB` and `uuid`; numbers and
+//! times are `INTEGER` and `bigint`.
 //!
-//! In PostgreSQL the nodes share a migration lock. A step waits only briefly for a table and is then retried, because
-//! every other query on that table queues behind it, and a backup may hold the table for hours.
+//! In PostgreSQL the nodes share a migration lock. A step waits only briefly for a table and is
+//! then retried, because every other query on that table queues behind it, and a backup may hold
+//! the table for hours.
 
 pub mod drill;
 pub mod filter_indexes;
@@ -130,16 +133,20 @@ const FIGURES: &[Step] = &[step!("figures_01", sqlite), step!("figures_02", sqli
 
 /// Key of the advisory lock held while migrating: `muster` in ASCII.
 const LOCK: i64 = 0x6d_75_73_74_65_72;
-/// This wait exceeds the one second (`deadlock_timeout`) after which PostgreSQL cancels a conflicting autovacuum.
+/// This wait exceeds the one second (`deadlock_timeout`) after which PostgreSQL cancels a
+/// conflicting autovacuum.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
 /// How long a migration waits for a table while other queries queue behind it.
 const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '250ms'";
-/// The migrations up to this PostgreSQL version keep the longer wait, because they lock many busy tables at once.
+/// The migrations up to this PostgreSQL version keep the longer wait, because they lock many busy
+/// tables at once.
 const LAST_BLOCKING_VERSION: usize = 47;
-/// No timeout for a migration, or for waiting on another node's: one that timed out would restart forever.
+/// No timeout for a migration, or for waiting on another node's: one that timed out would restart
+/// forever.
 const BEGIN_PATIENTLY: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;
     SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL";
-/// Delay before a migration is retried after a lock timeout, so that the queries it blocked can run.
+/// Delay before a migration is retried after a lock timeout, so that the queries it blocked can
+/// run.
 const PAUSE: Duration = Duration::from_secs(2);
 
 fn steps() -> impl Iterator<Item = &'static Step> {
@@ -185,6 +192,7 @@ const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
         }
         text = rest;
     }
+
     count
 }
 
@@ -196,7 +204,8 @@ pub async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
     run(sql, &store_texts(sql.dialect())).await
 }
 
-/// Like [`migrate`], but within the caller's PostgreSQL transaction. It writes nothing to a store that is up to date.
+/// Like [`migrate`], but within the caller's PostgreSQL transaction. It writes nothing to a store
+/// that is up to date.
 pub async fn migrate_uncommitted(sql: &Sql<'_>) -> Result<(), Failure> {
     let texts = store_texts(Dialect::Postgres);
     let current = check_copyable(sql).await?;
@@ -211,7 +220,8 @@ pub fn sqlite(database: &Embedded) -> StoreResult<()> {
     ready(migrate(&Sql::Sqlite(database)))
 }
 
-/// Runs an embedded database's migrations with [`skip_table_checks`], for a node whose clients are waiting.
+/// Runs an embedded database's migrations with [`skip_table_checks`], for a node whose clients are
+/// waiting.
 pub fn without_table_checks(
     database: &mut Embedded,
     apply: fn(&Embedded) -> StoreResult<()>,
@@ -228,8 +238,9 @@ pub fn without_table_checks(
     migrated
 }
 
-/// After adding a column to a STRICT table, SQLite checks all its rows, which takes over a second for each million. A
-/// migration's columns are valid for every existing row, so that check is skipped.
+/// After adding a column to a STRICT table, SQLite checks all its rows, which takes over a second
+/// for each million. A migration's columns are valid for every existing row, so that check is
+/// skipped.
 fn skip_table_checks(context: AuthContext<'_>) -> Authorization {
     match context.action {
         AuthAction::Pragma {
@@ -266,9 +277,11 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
             "the database does not contain Muster's tables".into(),
         ));
     }
+
     if version <= newest(Dialect::Sqlite) {
         return Ok(());
     }
+
     let record: Option<Vec<u8>> = connection
         .query_row(rollback::READ_RECORD, [], |row| row.get(0))
         .optional()
@@ -276,7 +289,8 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
     rollback::check_record(record.as_deref()).map(drop)
 }
 
-/// Returns the store's version, or fails if a copy would leave out tables and columns that this program does not know.
+/// Returns the store's version, or fails if a copy would leave out tables and columns that this
+/// program does not know.
 pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
     let current = stored_version(sql).await?;
     let newest = newest(sql.dialect());
@@ -328,12 +342,14 @@ async fn run_next(
         Dialect::Postgres => (BEGIN_PATIENTLY, ""),
     };
     sql.batch(begin).await?;
+
     let migrated = run_locked(sql, texts, is_first, is_retry).await;
     let end = if migrated.is_ok() {
         "COMMIT"
     } else {
         "ROLLBACK"
     };
+
     sql.batch(&format!("{end}{afterwards}")).await?;
     if let Ok(Some(version)) = migrated {
         tracing::info!(version, "store migrated");
@@ -351,19 +367,23 @@ async fn run_locked(
     if current > texts.len() {
         rollback::check(sql).await?;
     }
+
     let Some(text) = texts.get(current) else {
         return Ok(None);
     };
+
     // One check covers all pending migrations.
     if is_first && sql.dialect() == Dialect::Postgres {
         check_names(sql, texts, current).await?;
     }
+
     if sql.dialect() == Dialect::Postgres && current >= LAST_BLOCKING_VERSION {
         if is_retry {
             interrupt_autovacuum(sql, text).await?;
         }
         sql.batch(SHORT_LOCK_TIMEOUT).await?;
     }
+
     sql.batch(text).await?;
     let reached = current + 1;
     match sql.dialect() {
@@ -379,11 +399,12 @@ async fn run_locked(
             .await?;
         }
     }
+
     Ok(Some(reached))
 }
 
-/// Locks the tables that a migration changes, in a mode that conflicts with a vacuum but not with reads or writes. It can
-/// therefore wait until PostgreSQL cancels an autovacuum.
+/// Locks the tables that a migration changes, in a mode that conflicts with a vacuum but not with
+/// reads or writes. It can therefore wait until PostgreSQL cancels an autovacuum.
 async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let named: Vec<&str> = words
@@ -391,6 +412,7 @@ async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> 
         .filter(|pair| matches!(pair[0], "TABLE" | "ON" | "REFERENCES"))
         .map(|pair| pair[1])
         .collect();
+
     let existing = "SELECT oid::regclass::text FROM pg_class
         WHERE relkind = 'r' AND relname = ANY(string_to_array(?1, ',')) AND pg_table_is_visible(oid)";
     let tables: Vec<String> = sql
@@ -401,6 +423,7 @@ async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> 
     if tables.is_empty() {
         return Ok(());
     }
+
     sql.batch(&format!(
         "LOCK TABLE {} IN SHARE UPDATE EXCLUSIVE MODE",
         tables.join(", ")
@@ -421,6 +444,7 @@ fn relations(texts: &[&'static str]) -> BTreeSet<&'static str> {
         .find_map(|start| line.strip_prefix(start))?;
         rest.split([' ', ';', '(']).next()
     };
+
     texts
         .iter()
         .flat_map(|text| text.lines())
@@ -438,7 +462,8 @@ pub fn postgres_relations() -> String {
         .join(",")
 }
 
-/// Fails if the PostgreSQL schema cannot be migrated from version `current`. Returns whether it needs to be.
+/// Fails if the PostgreSQL schema cannot be migrated from version `current`. Returns whether it
+/// needs to be.
 pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, Failure> {
     let texts = store_texts(Dialect::Postgres);
     if current > texts.len() {
@@ -465,6 +490,7 @@ async fn check_names(sql: &Sql<'_>, texts: &[&'static str], current: usize) -> R
     if taken.is_empty() {
         return Ok(());
     }
+
     let advice = if current == 0 {
         "Set store.schema, for example to muster, to use a separate schema"
     } else {
@@ -489,9 +515,11 @@ async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
     if sql.dialect() == Dialect::Sqlite {
         return stored_version(sql).await;
     }
+
     sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK])
         .await?;
     sql.batch(LOCK_TIMEOUT).await?;
+
     // Checked first, so that a role without the CREATE privilege can use an existing schema.
     if sql
         .count("SELECT count(to_regclass('muster_schema'))", &[])
@@ -501,6 +529,7 @@ async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
         let make = "CREATE TABLE muster_schema (version bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
         sql.batch(make).await?;
     }
+
     stored_version(sql).await
 }
 
@@ -556,6 +585,7 @@ pub(crate) mod tests {
             ))
         })
         .unwrap();
+
         assert!(
             database
                 .lock()
@@ -574,6 +604,7 @@ pub(crate) mod tests {
         released(Dialect::Postgres, 12, "deliveries_by_part");
         released(Dialect::Sqlite, 30, "work_groups_by_use");
         released(Dialect::Postgres, 28, "work_groups_by_use");
+
         // `tables::outcomes` names this one.
         released(Dialect::Postgres, 32, "CREATE TABLE pending_outcomes");
         released(
@@ -581,8 +612,10 @@ pub(crate) mod tests {
             crate::logs::FORMAT,
             "CREATE TABLE stream_journals",
         );
+
         // `tables::rules::allowances` names this one.
         released(Dialect::Postgres, 50, "CREATE TABLE allowance_versions");
+
         // `postgres::clocks` names this one.
         released(Dialect::Postgres, 51, "CREATE TABLE transfer_receipts");
         released(Dialect::Postgres, 52, "CREATE TABLE paid_budgets");
@@ -596,6 +629,7 @@ pub(crate) mod tests {
             .iter()
             .position(|text| text.contains("new_tasks"))
             .unwrap();
+
         let shape = "SELECT type || name FROM sqlite_schema WHERE sql IS NOT NULL
             UNION SELECT t.name || c.name || c.type || c.\"notnull\" || coalesce(c.dflt_value, '')
                 FROM sqlite_schema t, pragma_table_info(t.name) c
@@ -623,6 +657,7 @@ pub(crate) mod tests {
             VALUES (x'03', x'01', x'02', 'did', zeroblob(16), 1, 1);";
         database.lock().execute_batch(rows).unwrap();
         sqlite(&database).unwrap();
+
         let status = || -> String {
             database
                 .lock()

@@ -1,10 +1,12 @@
 //! Records the oldest release that can run on a store.
 //!
-//! Migrations only add, so an older release can run on a newer schema until a feature writes data that it would misread.
-//! Such features stay off until the operator finalizes the upgrade, which raises the record.
+//! Migrations only add, so an older release can run on a newer schema until a feature writes data
+//! that it would misread. Such features stay off until the operator finalizes the upgrade, which
+//! raises the record.
 //!
-//! The record is a row of `meta`, such as `0058 0.1.0`: the number of the release's last migration file, and its version.
-//! The number is the same for both databases, so it survives a copy. It is padded so that SQL can compare it.
+//! The record is a row of `meta`, such as `0058 0.1.0`: the number of the release's last migration
+//! file, and its version. The number is the same for both databases, so it survives a copy. It is
+//! padded so that SQL can compare it.
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 
@@ -45,6 +47,7 @@ pub(super) fn check_record(record: Option<&[u8]>) -> StoreResult<usize> {
         Ok(schema) => format!("needs Muster {release} (schema {schema}) or later"),
         Err(_) => "does not record which releases can run on it".to_owned(),
     };
+
     Err(StoreError::Unavailable(format!(
         "the store {needed}, and this program is Muster {RELEASE} (schema {}). Use a newer release, or \
          restore a backup from before the upgrade",
@@ -58,10 +61,11 @@ pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, Failure> {
     Ok(check_record(record.as_deref())?)
 }
 
-/// Checks that a node may run on a migrated store, and returns whether the upgrade to this release is finalized.
+/// Checks that a node may run on a migrated store, and returns whether the upgrade to this release
+/// is finalized.
 ///
-/// A store without a record is new, or comes from a release that refuses newer schemas. There is nothing to go back to,
-/// so it is finalized at once.
+/// A store without a record is new, or comes from a release that refuses newer schemas. There is
+/// nothing to go back to, so it is finalized at once.
 pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
     drill::check_store(sql).await?;
     sql.execute(
@@ -69,6 +73,7 @@ pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
         &[own_record().into()],
     )
     .await?;
+
     let is_finalized = check(sql).await? == own_schema();
     if !is_finalized {
         tracing::warn!(
@@ -76,6 +81,7 @@ pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
              longer need to roll back, enable the features with `muster store finalize`"
         );
     }
+
     Ok(is_finalized)
 }
 

@@ -34,7 +34,8 @@ impl Batch {
         self.answers.push(answer);
     }
 
-    /// Keeps a barrier until its stream is done. The barrier of a stream outside the batch is passed at once.
+    /// Keeps a barrier until its stream is done. The barrier of a stream outside the batch is
+    /// passed at once.
     pub fn add_barrier(&mut self, task: TaskId, reply: AppendReply) {
         if self.streams.contains(&task) {
             self.barriers.push((task, reply));
@@ -59,6 +60,7 @@ impl Batch {
             }
             outcomes.extend(row.tasks.into_iter().map(|task| (task, written.clone())));
         }
+
         let results = self
             .appends
             .iter()
@@ -79,6 +81,7 @@ impl Batch {
             if !request.to_attach.is_empty() {
                 request.journal = Box::pin(writer.current()).await?;
             }
+
             request.to_attach.retain(|task| {
                 request
                     .journal
@@ -90,6 +93,7 @@ impl Batch {
             };
             writer.pool.write(run).await
         };
+
         let (results, skipped, attached) = match written.await {
             Ok(outcome) => (outcome.results, outcome.skipped, outcome.attached),
             Err(error) => {
@@ -101,6 +105,7 @@ impl Batch {
                 )
             }
         };
+
         let mut tails = writer.tails.lock();
         self.streams
             .difference(&skipped)
@@ -116,12 +121,15 @@ impl Batch {
             .iter()
             .filter_map(|task| Some((*task, known.committed_tail(*task)?)))
             .collect();
-        // Detaching takes a commit, so attach only the streams that are likely to go on with tokens.
+
+        // Detaching takes a commit, so attach only the streams that are likely to go on with
+        // tokens.
         let mut to_attach: Streams = tails
             .iter()
             .filter(|(_, (_, chunks))| !chunks.is_empty())
             .map(|(task, _)| *task)
             .collect();
+
         for append in &self.appends {
             if !is_plain(append) {
                 to_attach.remove(&append.task);
@@ -129,6 +137,7 @@ impl Batch {
                 to_attach.insert(append.task);
             }
         }
+
         self.barriers
             .iter()
             .for_each(|(task, _)| _ = to_attach.remove(task));
@@ -149,6 +158,7 @@ impl Batch {
             streams: skipped,
             ..Self::default()
         };
+
         for ((append, answer), result) in self.appends.into_iter().zip(self.answers).zip(results) {
             let Some(result) = result else {
                 rest.add(append, answer);
@@ -161,6 +171,7 @@ impl Batch {
                 );
             }
         }
+
         self.barriers
             .into_iter()
             .for_each(|(task, reply)| rest.add_barrier(task, reply));
@@ -168,12 +179,14 @@ impl Batch {
     }
 }
 
-/// Attaching reads all of a stream's keys. So the longer a stream is, the fewer of its chunks may cause that.
+/// Attaching reads all of a stream's keys. So the longer a stream is, the fewer of its chunks may
+/// cause that.
 fn is_time_to_attach(append: &Append) -> bool {
     const KEYS_READ_PER_CHUNK: u64 = 128;
     let Some(first) = append.chunks.first().filter(|first| first.seq > 1) else {
         return false;
     };
+
     let interval = first
         .idempotency_key
         .as_ref()

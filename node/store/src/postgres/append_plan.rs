@@ -40,6 +40,7 @@ impl AppendPlan {
             };
             verdict.results.push(result);
         }
+
         verdict
     }
 

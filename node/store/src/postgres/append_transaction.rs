@@ -1,5 +1,6 @@
-//! The transaction that appends to many streams under their locks: it reads their heads, decides, and writes with one
-//! statement. That makes two round trips, and more when it starts a task or attaches a stream that has rows.
+//! The transaction that appends to many streams under their locks: it reads their heads, decides,
+//! and writes with one statement. That makes two round trips, and more when it starts a task or
+//! attaches a stream that has rows.
 
 use std::collections::{HashMap, HashSet};
 
@@ -27,7 +28,8 @@ pub(super) type Results = Vec<Option<StoreResult<()>>>;
 pub(super) struct Request<'a> {
     pub streams: &'a Streams,
     pub appends: &'a [Append],
-    /// The tails that this node has in memory. Each counts only if its stream is still attached in the same way.
+    /// The tails that this node has in memory. Each counts only if its stream is still attached in
+    /// the same way.
     pub tails: HashMap<TaskId, (Attachment, Vec<Chunk>)>,
     /// This node's current journal. There is none while an older node runs.
     pub journal: Option<i64>,
@@ -64,9 +66,8 @@ type LockedStreams = HashMap<TaskId, Stream>;
 /// A rejected append does not affect the others.
 pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<Outcome, Failure> {
     let appends = request.appends;
-    // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes were all committed
-    // by the time of the claim.
-    // The claims have to be read under the lock.
+    // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes
+    // were all committed by the time of the claim. The claims have to be read under the lock.
     sql.prepare(lock_query(request.locked)).await?;
     let (mut streams, mut taken, too_late) = try_join3(
         lock(sql, request),
@@ -74,13 +75,16 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
         checkpoints::too_late(sql, appends),
     )
     .await?;
+
     too_late.iter().for_each(|task| {
         _ = streams
             .entry(*task)
             .and_modify(|stream| stream.head.closed = true)
     });
     read_tails(sql, request, &mut streams).await?;
-    // Appends to streams with pending keys fail at once: waiting would take the connections of all other streams.
+
+    // Appends to streams with pending keys fail at once: waiting would take the connections of all
+    // other streams.
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
     streams.retain(|task, _| !pending.contains(task));
     taken.extend(packed_keys(sql, appends, &streams).await?);
@@ -101,6 +105,7 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
             stream.chunks.extend_from_slice(&append.chunks);
         }
     }
+
     checkpoints::save_appended(sql, &accepted).await?;
     let is_skipped = |task: &TaskId| {
         request.locked == Locks::Skip && !streams.contains_key(task) && !pending.contains(task)
@@ -111,6 +116,7 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
         .zip(results)
         .map(|(append, result)| (!skipped.contains(&append.task)).then_some(result))
         .collect();
+
     streams.retain(|_, stream| stream.is_changed);
     let attached = new_tails(sql, request, &streams).await?;
     write(sql, request, &streams).await?;
@@ -121,7 +127,8 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     })
 }
 
-/// All nodes lock in this order, to avoid deadlocks. An append that starts its task also changes the task's row.
+/// All nodes lock in this order, to avoid deadlocks. An append that starts its task also changes
+/// the task's row.
 const fn lock_query(locked: Locks) -> &'static str {
     match locked {
         Locks::Wait => {
@@ -147,6 +154,7 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
                 .map(|append| append.task),
         ));
     }
+
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
         let head = Head {
@@ -154,6 +162,7 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
             last_seq: row.take()?,
             closed: row.take()?,
         };
+
         Ok((
             task,
             Stream {
@@ -165,6 +174,7 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
             },
         ))
     };
+
     Ok(sql
         .many(lock_query(request.locked), &values, read)
         .await?
@@ -184,6 +194,7 @@ async fn read_tails(
         let Some(journal) = stream.journal else {
             continue;
         };
+
         let attachment = Attachment {
             task,
             journal,
@@ -203,6 +214,7 @@ async fn read_tails(
             forgotten.push(attachment);
         }
     }
+
     journals::require_fenced(sql, &forgotten).await?;
     let stored = journals::tails(sql, &forgotten).await?;
     tails.extend(forgotten.iter().map(|stream| stream.task).zip(stored));
@@ -212,6 +224,7 @@ async fn read_tails(
             stream.is_changed = true;
         }
     }
+
     Ok(())
 }
 
@@ -244,6 +257,7 @@ async fn keys_in_rows(
 ) -> Result<HashSet<(TaskId, String)>, Failure> {
     let mut of = Vec::new();
     let mut keys = Vec::new();
+
     // A first chunk is accepted only by a stream that has none, and so no keys.
     for append in appends
         .iter()
@@ -254,9 +268,11 @@ async fn keys_in_rows(
             keys.push(key);
         }
     }
+
     if keys.is_empty() {
         return Ok(HashSet::new());
     }
+
     // The limit forces one lookup for each key; a join may walk the whole index.
     let taken = "SELECT x.task, x.key FROM unnest(?1::uuid[], ?2::text[]) x (task, key),
         LATERAL (SELECT FROM chunks WHERE chunks.task = x.task AND chunks.key = x.key LIMIT 1) found";
@@ -280,6 +296,7 @@ async fn packed_keys(
             .or_default()
             .extend(segments::keys_of(&append.chunks))
     });
+
     let mut lookups = Vec::new();
     for (task, keys) in wanted {
         let Some(stream) = streams
@@ -288,6 +305,7 @@ async fn packed_keys(
         else {
             continue;
         };
+
         lookups.push(async move {
             let mut found = segments::seqs_in(&stream.chunks, &keys);
             if stream.has_segments {
@@ -299,6 +317,7 @@ async fn packed_keys(
                 .collect::<Vec<_>>())
         });
     }
+
     Ok(sql.pipelined(lookups).await?.concat())
 }
 
@@ -347,6 +366,7 @@ async fn new_tails(
     let Some(journal) = request.journal else {
         return Ok(Vec::new());
     };
+
     let attached: Vec<_> = streams
         .iter()
         .filter(|(task, _)| request.to_attach.contains(task))
@@ -354,6 +374,7 @@ async fn new_tails(
     let mut hashes: HashMap<TaskId, KeyHashes> = HashMap::new();
     let mut with_rows = Vec::new();
     let mut with_segments = Vec::new();
+
     for (task, stream) in &attached {
         let new: KeyHashes = segments::keys_of(&stream.chunks)
             .map(segments::hash)
@@ -364,12 +385,14 @@ async fn new_tails(
             with_segments.extend(stream.has_segments.then_some(**task));
         }
     }
+
     let mut stored: Vec<(TaskId, Vec<u8>)> = Vec::new();
     if !with_rows.is_empty() {
         let query = "SELECT task, key FROM chunks WHERE task = ANY(?1) AND key IS NOT NULL";
         let read = |row: &mut Row<'_>| Ok((row.take()?, segments::hash(row.take()?).to_vec()));
         stored = sql.many(query, &[Value::ids(with_rows)], read).await?;
     }
+
     if !with_segments.is_empty() {
         let query = "SELECT task, key_hashes FROM stream_segments WHERE task = ANY(?1)";
         stored.extend(
@@ -379,9 +402,11 @@ async fn new_tails(
             .await?,
         );
     }
+
     for (task, bytes) in stored {
         hashes.entry(task).or_default().extend(bytes.as_chunks().0);
     }
+
     let tail = |(&task, stream): (&TaskId, &Stream)| {
         Tail::new(
             Attachment {
@@ -404,6 +429,7 @@ async fn write(
     let (Sql::Postgres(connection), false) = (sql, streams.is_empty()) else {
         return Ok(());
     };
+
     let mut packed = Packed::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
@@ -417,6 +443,7 @@ async fn write(
             packed_bytes.push(0);
         }
     }
+
     packed.insert_segments(sql).await?;
     // `= ANY` lets the planner use the key, however small it believes the table to be.
     let sql = "WITH added AS (INSERT INTO chunks (task, seq, key, body, checksum)
@@ -426,6 +453,7 @@ async fn write(
             newest_journal = greatest(newest_journal, x.journal)
         FROM unnest($6::uuid[], $7::bigint[], $8::bigint[], $9::bigint[]) x (task, seq, bytes, journal)
         WHERE streams.task = x.task AND streams.task = ANY($6)";
+
     let chunks = || packed.rows.iter().map(|(_, chunk)| chunk);
     let parameters: Vec<Box<dyn ToSql + Send + Sync>> = vec![
         Box::new(Value::ids(packed.rows.iter().map(|(task, _)| *task))),
@@ -448,6 +476,7 @@ async fn write(
         ),
         column(chunks().map(|chunk| rows::checksum(chunk))),
     ];
+
     connection
         .defer(
             sql,

@@ -1,11 +1,12 @@
 //! Commits the chunks of all streams.
 //!
-//! A commit costs both sides far more than a chunk does, so it takes everything that waits, and the next begins when it
-//! has ended. If it takes longer than [`LINGER`], the next begins beside it, with the streams that it does not have.
+//! A commit costs both sides far more than a chunk does, so it takes everything that waits, and the
+//! next begins when it has ended. If it takes longer than [`LINGER`], the next begins beside it,
+//! with the streams that it does not have.
 //!
-//! The tokens of attached streams go to the journal. All other appends lock their streams' rows, and so does a
-//! compaction. Streams whose rows are locked already, as by a paused node, are skipped and wait in a transaction of
-//! their own.
+//! The tokens of attached streams go to the journal. All other appends lock their streams' rows,
+//! and so does a compaction. Streams whose rows are locked already, as by a paused node, are
+//! skipped and wait in a transaction of their own.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ use crate::append::{self, AppendReply, BeginTasks};
 use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Pool;
 
-/// A journal that lives longer makes better segments, but reading a tail searches all the journal's rows.
+/// A journal that lives longer makes better segments, but reading a tail searches all the journal's
+/// rows.
 const ROTATE_EVERY: Duration = Duration::from_secs(10);
 const LOCK_AGAIN: Duration = Duration::from_millis(50);
 
@@ -80,6 +82,7 @@ impl Appends {
             pool.clone(),
             limits.store_journal_bytes_max,
         ));
+
         let dispatcher = Dispatcher {
             writer: writer.clone(),
             appenders,
@@ -88,6 +91,7 @@ impl Appends {
             running: JoinSet::new(),
             busy: HashMap::new(),
         };
+
         Self {
             queue,
             writer,
@@ -111,8 +115,8 @@ impl Appends {
         settled.await
     }
 
-    /// Compacts the streams among `tasks` that this node has attached. A transaction that ends them then needs no
-    /// fence.
+    /// Compacts the streams among `tasks` that this node has attached. A transaction that ends them
+    /// then needs no fence.
     pub async fn detach(&self, mut tasks: Vec<TaskId>) -> StoreResult<()> {
         tasks.retain(|task| self.writer.tails.lock().is_attached(*task));
         try_join_all(tasks.into_iter().map(|task| self.settle(task)))
@@ -156,7 +160,8 @@ struct Dispatcher {
     batches: Batches<Waiting>,
     /// The running commits. Each returns the part of its batch that it left undone.
     running: JoinSet<Batch>,
-    /// The streams of each running commit. A stream is in one at a time, which keeps its chunks in order.
+    /// The streams of each running commit. A stream is in one at a time, which keeps its chunks in
+    /// order.
     busy: HashMap<tokio::task::Id, (Commit, Streams)>,
 }
 
@@ -168,12 +173,14 @@ impl Dispatcher {
             if rotations.tick().now_or_never().is_some() {
                 self.writer.rotate();
             }
+
             if self.running.is_empty() && !self.writer.tails.lock().is_rotating() {
                 tokio::select! {
                     is_open = self.batches.wait() => if !is_open { return },
                     _ = rotations.tick() => self.writer.rotate(),
                 }
             }
+
             let entries = self.next_entries().await;
             let due = self.advance_rotation();
             let commit = if due.is_empty() {
@@ -181,6 +188,7 @@ impl Dispatcher {
             } else {
                 Commit::Rotation
             };
+
             let (journaled, locked) = self.divide(entries, due);
             self.begin(journaled, Commit::Journal);
             self.begin(locked, commit);
@@ -192,7 +200,8 @@ impl Dispatcher {
         self.busy.values().any(|(running, _)| *running == commit)
     }
 
-    /// Commits that wait for a lock may take only half of the connections, so that other streams go on.
+    /// Commits that wait for a lock may take only half of the connections, so that other streams go
+    /// on.
     fn commit_for_locked(&self) -> Commit {
         let waiting = self
             .busy
@@ -206,7 +215,8 @@ impl Dispatcher {
         }
     }
 
-    /// Takes the waiting entries of streams that are in no commit. A second write to the journal would only wait for its fence.
+    /// Takes the waiting entries of streams that are in no commit. A second write to the journal
+    /// would only wait for its fence.
     async fn next_entries(&mut self) -> Vec<Waiting> {
         let is_journal_busy = self.is_running(Commit::Journal);
         let may_join = |waiting: &Waiting| {
@@ -216,12 +226,14 @@ impl Dispatcher {
         self.batches.next(may_join).await
     }
 
-    /// Retires the earlier journals that are empty, and returns the next streams to compact out of the others.
+    /// Retires the earlier journals that are empty, and returns the next streams to compact out of
+    /// the others.
     fn advance_rotation(&self) -> Vec<TaskId> {
         let mut tails = self.writer.tails.lock();
         if !tails.is_rotating() || self.is_running(Commit::Rotation) {
             return Vec::new();
         }
+
         for journal in tails.take_emptied() {
             let pool = self.writer.pool.clone();
             runtime::spawn(async move {
@@ -230,10 +242,12 @@ impl Dispatcher {
                 FAILURES.note(journal_writer::retire(&pool, journal).await);
             });
         }
+
         tails.due(|task| is_free(&self.busy, task))
     }
 
-    /// Divides entries into those for the journal and the others. All of one stream go the same way.
+    /// Divides entries into those for the journal and the others. All of one stream go the same
+    /// way.
     fn divide(&self, entries: Vec<Waiting>, due: Vec<TaskId>) -> (Batch, Batch) {
         let mut journaled = Batch::default();
         let mut locked = Batch::default();
@@ -248,6 +262,7 @@ impl Dispatcher {
             };
             locked.streams.extend(needs_lock.then(|| entry.task()));
         }
+
         drop(tails);
         for entry in entries {
             match entry {
@@ -258,6 +273,7 @@ impl Dispatcher {
                 Waiting::Append(append, answer) => journaled.add(append, answer),
             }
         }
+
         (journaled, locked)
     }
 
@@ -265,6 +281,7 @@ impl Dispatcher {
         if batch.streams.is_empty() {
             return;
         }
+
         let writer = self.writer.clone();
         let begin_tasks = self.begin_tasks;
         let streams = batch.streams.clone();
@@ -294,6 +311,7 @@ impl Dispatcher {
                 .filter(|(commit, _)| *commit != Commit::Later)
                 .count()
                 < self.appenders;
+
             tokio::select! {
                 biased;
                 ended = self.running.join_next_with_id() => match ended {

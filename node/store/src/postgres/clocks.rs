@@ -1,5 +1,5 @@
-//! Clock skew between nodes: each records its offset from the database's clock, and with it the newest format
-//! of the store that it knows.
+//! Clock skew between nodes: each records its offset from the database's clock, and with it the
+//! newest format of the store that it knows.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
@@ -14,8 +14,9 @@ use crate::sql::postgres::tickets::first_writer_of;
 
 const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 
-/// A condition: whether a node that does not know this format is active, or may return in a rollback. A format counts
-/// PostgreSQL's migrations only, so it is lower than the number in the name of its file.
+/// A condition: whether a node that does not know this format is active, or may return in a
+/// rollback. A format counts PostgreSQL's migrations only, so it is lower than the number in the
+/// name of its file.
 pub fn any_node_before(format: usize) -> String {
     or_possible_before(any_clock_before(format), format)
 }
@@ -24,8 +25,8 @@ fn any_clock_before(format: usize) -> String {
     format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
 }
 
-/// Like [`any_node_before`], for formats from 38 on. It also finds the nodes that record no clock, since every node
-/// writes twice a minute.
+/// Like [`any_node_before`], for formats from 38 on. It also finds the nodes that record no clock,
+/// since every node writes twice a minute.
 pub fn any_writer_before(format: usize) -> String {
     or_possible_before(any_active_writer_before(format), format)
 }
@@ -39,8 +40,9 @@ pub(super) fn any_active_writer_before(format: usize) -> String {
     format!("({} OR EXISTS ({has_written}))", any_clock_before(format))
 }
 
-/// Like [`any_writer_before`], and also true for a day after such a node has fallen silent, which is how long both tables keep
-/// their rows. Use it if a node that returns from a pause or an outage would otherwise compute wrong results.
+/// Like [`any_writer_before`], and also true for a day after such a node has fallen silent, which
+/// is how long both tables keep their rows. Use it if a node that returns from a pause or an outage
+/// would otherwise compute wrong results.
 pub fn any_recent_writer_before(format: usize) -> String {
     let is_recorded = format!(
         "(EXISTS (SELECT FROM clocks WHERE format < {format}) OR EXISTS (SELECT FROM writes WHERE writer < {}))",
@@ -73,7 +75,8 @@ pub const fn first_format_with(feature: Feature) -> usize {
     }
 }
 
-/// Measures how far the node's clock is ahead of the database's, and the uncertainty, in milliseconds.
+/// Measures how far the node's clock is ahead of the database's, and the uncertainty, in
+/// milliseconds.
 pub async fn read(c: &Connection, clock: fn() -> Timestamp) -> Result<(i64, i64), Failure> {
     let asked = clock();
     let row = c
@@ -82,6 +85,7 @@ pub async fn read(c: &Connection, clock: fn() -> Timestamp) -> Result<(i64, i64)
             &[],
         )
         .await?;
+
     let half_ms = clock().ms_since(asked) / 2;
     Ok((
         asked.unix_ms() + half_ms - row.try_get::<_, i64>(0)?,
@@ -102,12 +106,14 @@ pub async fn share(
         &[&node, &ahead_ms, &whole(migrations::newest(Dialect::Postgres))],
     )
     .await?;
+
     let sql = format!("SELECT ahead_ms FROM clocks WHERE {IS_ACTIVE}");
     let rows = c.query(&sql, &[]).await?;
     let all_ahead_ms = rows
         .iter()
         .map(|row| row.try_get(0))
         .collect::<Result<_, _>>()?;
+
     Ok(Clocks {
         ahead_ms,
         uncertain_ms,

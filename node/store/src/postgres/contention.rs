@@ -1,7 +1,8 @@
-//! Keeps a lock that somebody holds for long, such as a psql session or a frozen node, from stopping other work.
+//! Keeps a lock that somebody holds for long, such as a psql session or a frozen node, from
+//! stopping other work.
 //!
-//! A shared transaction waits only briefly for a lock. If that is not enough, it runs again and skips what is locked. So do
-//! the next ones for some seconds, or each would wait as long again.
+//! A shared transaction waits only briefly for a lock. If that is not enough, it runs again and
+//! skips what is locked. So do the next ones for some seconds, or each would wait as long again.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Pool;
 use crate::sql::{Output, Sql, Statements};
 
-/// The wait for a lock is this fraction of the statement timeout, which an operator raises for a slow database.
+/// The wait for a lock is this fraction of the statement timeout, which an operator raises for a
+/// slow database.
 const WAITS_PER_TIMEOUT: u32 = 20;
 /// The transactions that may wait for locks at once on the connections of the shared ones.
 const SEPARATE_MAX: usize = 3;
@@ -54,7 +56,8 @@ impl Contention {
     pub fn begin_skipping(&self, now: Timestamp) {
         let until_ms = now.unix_ms() + self.skip_for_ms;
         match self.locks(now) {
-            // `now` is when the caller began, so a transaction that has waited for long must not shorten the period.
+            // `now` is when the caller began, so a transaction that has waited for long must not
+            // shorten the period.
             Locks::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
             Locks::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
         }
@@ -77,7 +80,8 @@ impl Contention {
         now: Timestamp,
         statements: &(dyn Fn(Locks) -> Statements + Sync),
     ) -> StoreResult<Output> {
-        // A transaction that skips also waits for the shared rows that were locked only a moment ago.
+        // A transaction that skips also waits for the shared rows that were locked only a moment
+        // ago.
         match write(pool, Some(self.lock_wait), &statements(self.locks(now))).await {
             Err(StoreError::Locked) => self.begin_skipping(now),
             result => return result,
@@ -86,8 +90,9 @@ impl Contention {
         write(pool, None, &statements(Locks::Skip)).await
     }
 
-    /// Runs a transaction that needs all its locks, and fails with `Locked` where a shared one would skip. It gives up its
-    /// connection and its locks between short waits, so that the transactions behind it go on.
+    /// Runs a transaction that needs all its locks, and fails with `Locked` where a shared one
+    /// would skip. It gives up its connection and its locks between short waits, so that the
+    /// transactions behind it go on.
     pub async fn write_in_turns(
         &self,
         pool: &Pool,
@@ -108,6 +113,7 @@ impl Contention {
                 tokio::time::sleep(2 * self.lock_wait - lock_wait).await;
             }
         };
+
         let late = |_| {
             Err(StoreError::Unavailable(
                 "a database call timed out. Either a lock was held for too long, or the database is not \

@@ -12,8 +12,8 @@ use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::Plans;
 use crate::sql::{Failure, Sql};
 
-/// A table takes as long as it takes, and each side of a copy is idle while the other works. Older versions of
-/// PostgreSQL lack the last two settings, so `SET` would fail there.
+/// A table takes as long as it takes, and each side of a copy is idle while the other works. Older
+/// versions of PostgreSQL lack the last two settings, so `SET` would fail there.
 pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('transaction_timeout', 'idle_session_timeout')";
 
@@ -28,6 +28,7 @@ pub async fn connected<T>(
         .config
         .application_name("muster store copy")
         .tcp_user_timeout(Duration::from_secs(120));
+
     let probed = Box::pin(probe(&target, Duration::ZERO)).await;
     let probed = probed.map_err(|error| privileges::explained(error, &target))?;
     if probed.is_pooled {
@@ -35,6 +36,7 @@ pub async fn connected<T>(
             directly to PostgreSQL, or use a pooler in session mode";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
+
     target.schema = probed.schema;
     let pool = Pool::new(&target, 1, Shared::default(), &limits, Plans::ByStatistics)?;
     let schema = target.schema.as_deref();

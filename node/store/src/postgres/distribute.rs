@@ -1,4 +1,5 @@
-//! Spreads the streams' journals and segments over the workers of Citus. All other tables stay on the coordinator.
+//! Spreads the streams' journals and segments over the workers of Citus. All other tables stay on
+//! the coordinator.
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 
@@ -24,6 +25,7 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
         migrations::begin_locked(&sql).await?;
         sql.batch("SET LOCAL citus.multi_shard_modify_mode = sequential")
             .await?;
+
         for (table, column, beside) in TABLES {
             let is_done = "SELECT 1 FROM pg_dist_partition WHERE logicalrelid = to_regclass(?1) AND partmethod = 'h'";
             if !sql.exists(is_done, &values![table]).await? {
@@ -35,6 +37,7 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
                 .await?;
             }
         }
+
         sql.batch("COMMIT").await.map(|()| workers)
     };
     Ok(Box::pin(direct::connected(settings, run)).await?)
@@ -51,6 +54,7 @@ async fn count_workers(sql: &Sql<'_>) -> Result<u64, Failure> {
              Citus coordinator and on each Citus worker",
         );
     }
+
     match sql
         .count("SELECT count(*) FROM citus_get_active_worker_nodes()", &[])
         .await?

@@ -1,5 +1,5 @@
-//! Keeps other roles out of the node's tables, which hold secrets. Providers grant every new table to the roles of
-//! their web API.
+//! Keeps other roles out of the node's tables, which hold secrets. Providers grant every new table
+//! to the roles of their web API.
 
 use muster_actors::ports::store::StoreError;
 
@@ -32,7 +32,8 @@ impl ForeignGrant {
     }
 }
 
-/// The grants to other roles than the tables' owner, the trusted ones, and those under which nodes are running.
+/// The grants to other roles than the tables' owner, the trusted ones, and those under which nodes
+/// are running.
 pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGrant>, Failure> {
     let query = "SELECT r.rolname::text, string_agg(DISTINCT c.oid::regclass::text, ', '), bool_and(pg_has_role(c.relowner, 'USAGE'))
         FROM pg_class c CROSS JOIN aclexplode(c.relacl) a LEFT JOIN pg_roles r ON r.oid = a.grantee
@@ -42,6 +43,7 @@ pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGra
                 AND NOT EXISTS (SELECT 1 FROM pg_stat_activity
                     WHERE usesysid = r.oid AND datname = current_database() AND application_name = 'muster'))
         GROUP BY 1 ORDER BY 1";
+
     let read = |row: &mut Row<'_>| {
         Ok(ForeignGrant {
             role: row.take()?,
@@ -56,6 +58,7 @@ pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGra
             read,
         )
         .await?;
+
     grants.retain(|grant| {
         !trusted
             .iter()
@@ -71,6 +74,7 @@ pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
         if !grant.is_revocable {
             return Err(grant.refusal().into());
         }
+
         let role = grant.role();
         sql.batch(&format!(
             "REVOKE ALL ON {} FROM {role} CASCADE",
@@ -80,5 +84,6 @@ pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
         tracing::warn!(%role, "Muster revoked an untrusted PostgreSQL role's access to Muster's tables, which contain secrets. To \
          let a role keep its privileges, add the role to `store.trusted_roles`");
     }
+
     sql.batch("COMMIT").await
 }

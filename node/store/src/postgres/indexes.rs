@@ -1,4 +1,5 @@
-//! Builds the indexes that a large store does not get from its migration, without blocking its writes.
+//! Builds the indexes that a large store does not get from its migration, without blocking its
+//! writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -27,7 +28,8 @@ pub async fn create(settings: &Settings<'_>) -> StoreResult<bool> {
     Ok(Box::pin(direct::connected(settings, run)).await?)
 }
 
-/// A build can be interrupted by a failover, or by the end of the node that ran it. So every so many checks start another.
+/// A build can be interrupted by a failover, or by the end of the node that ran it. So every so
+/// many checks start another.
 const CHECKS_PER_BUILD: usize = 20;
 
 /// Knows whether the indexes exist, and builds them if not.
@@ -75,11 +77,13 @@ impl FilterIndexes {
     fn build(&self) -> StoreResult<()> {
         const ADVICE: &str = "indexes are missing, so listing tasks by capability or end user scans all tasks. To add the \
             indexes, run `muster store index` as the tables' owner, without a pooler";
+
         // Behind a pooler, a session cannot turn its timeouts off.
         if self.target.is_pooled {
             tracing::warn!("{ADVICE}");
             return Ok(());
         }
+
         let pool = Pool::new(
             &self.target,
             1,
@@ -87,6 +91,7 @@ impl FilterIndexes {
             &self.limits,
             Plans::ByStatistics,
         )?;
+
         let exist = self.exist.clone();
         runtime::spawn(async move {
             let built = pool.once(|c| async move {

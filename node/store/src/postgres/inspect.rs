@@ -1,4 +1,5 @@
-//! Read-only check of a PostgreSQL server, for `muster doctor`. Unlike opening the store, it runs no migration.
+//! Read-only check of a PostgreSQL server, for `muster doctor`. Unlike opening the store, it runs
+//! no migration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -52,6 +53,7 @@ pub async fn inspect(
         .map_err(|error| privileges::explained(error, &target))?;
     target.schema = probed.schema;
     target.is_pooled = probed.is_pooled;
+
     let schema = target.schema.as_deref();
     let trusted = settings.trusted_roles;
     let connections_max = probed.connections_max;
@@ -99,6 +101,7 @@ async fn read(
         }
         None => 0,
     };
+
     let needs_migration = migrations::check_postgres(&sql, version).await?;
     if needs_migration && owns_tables == Some(false) {
         return Err(StoreError::Unavailable(
@@ -106,6 +109,7 @@ async fn read(
         )
         .into());
     }
+
     let foreign = if owns_tables.is_some() {
         grants::foreign(&sql, trusted).await?
     } else {
@@ -114,6 +118,7 @@ async fn read(
     if let Some(grant) = foreign.iter().find(|grant| !grant.is_revocable) {
         return Err(grant.refusal().into());
     }
+
     Ok(Inspection {
         version: row.try_get(0)?,
         encoding: row.try_get(1)?,

@@ -1,6 +1,7 @@
 //! Opens, writes and deletes this node's journals; [`crate::logs::journals`] says what they are.
 //!
-//! A write is one statement and needs no ticket, since its row's number shows whether it has happened.
+//! A write is one statement and needs no ticket, since its row's number shows whether it has
+//! happened.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,11 +18,12 @@ use crate::sql::postgres::pool::{Connection, Pool};
 use crate::sql::postgres::tickets::NEXT_ID;
 use crate::sql::{Failure, Sql, Value, values};
 
-/// Tells one run of the server from another. A promoted standby may have missed an attachment or a row, so a journal does
-/// not outlive its server.
+/// Tells one run of the server from another. A promoted standby may have missed an attachment or a
+/// row, so a journal does not outlive its server.
 const SERVER: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
-/// After an outage an older node looks gone until it has reconnected, so one that was seen must be missed repeatedly.
+/// After an outage an older node looks gone until it has reconnected, so one that was seen must be
+/// missed repeatedly.
 const CHECKS_AFTER_OLDER_NODE: u8 = 3;
 
 pub struct JournalWriter {
@@ -54,7 +56,8 @@ impl JournalWriter {
         self.tails.lock().rotate();
     }
 
-    /// The current journal, opened if need be. `None` while an older node runs, or another call opens it.
+    /// The current journal, opened if need be. `None` while an older node runs, or another call
+    /// opens it.
     pub async fn current(&self) -> StoreResult<Option<i64>> {
         let opening = self.opening.try_lock().ok();
         let current = self.tails.lock().current();
@@ -63,6 +66,7 @@ impl JournalWriter {
         else {
             return Ok(current);
         };
+
         let query = &format!("SELECT 1 WHERE {}", any_writer_before(FORMAT));
         let has_older_nodes = self
             .pool
@@ -74,10 +78,12 @@ impl JournalWriter {
         } else {
             checks_left.saturating_sub(1)
         };
+
         if *checks_left > 0 {
             self.is_postponed.store(true, Ordering::Relaxed);
             return Ok(None);
         }
+
         // A retry leaves an empty journal behind, which is deleted like that of a dead node.
         let (journal, server) = self.pool.repeatable(open).await?;
         self.tails.lock().opened(journal, server);
@@ -97,6 +103,7 @@ impl JournalWriter {
                 Written::Refused(fenced) => self.tails.lock().refused(row, fenced),
             }
         }
+
         self.tails.lock().committed(row);
         Ok(())
     }
@@ -140,6 +147,7 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
     {
         return Ok(Written::Yes);
     }
+
     let sql = Sql::Postgres(&connection);
     if sql
         .exists(
@@ -150,6 +158,7 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
     {
         return Ok(Written::Yes);
     }
+
     let query = "SELECT unnest(fenced) FROM stream_journals WHERE journal = ?1 AND NOT closed";
     let fenced = sql
         .many(query, &values![row.journal], |row| row.take())
@@ -165,12 +174,14 @@ pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
         pool.repeatable(move |c| async move { c.execute(statement, &[&journal]).await })
     };
     run("UPDATE stream_journals SET closed = true WHERE journal = $1").await?;
+
     while pool
         .write(
             |c| async move { Box::pin(journals::detach_some(&Sql::Postgres(&c), journal)).await },
         )
         .await?
     {}
+
     run("DELETE FROM stream_journal_rows WHERE journal = $1").await?;
     run("DELETE FROM stream_journals WHERE journal = $1")
         .await

@@ -1,12 +1,14 @@
-//! The PostgreSQL store, shared by the nodes of a cluster. No code assumes that it is the only writer: comparisons
-//! happen under row locks, and a stream's log is fenced by the epoch of its last claim.
+//! The PostgreSQL store, shared by the nodes of a cluster. No code assumes that it is the only
+//! writer: comparisons happen under row locks, and a stream's log is fenced by the epoch of its
+//! last claim.
 //!
-//! Transactions use READ COMMITTED, not SERIALIZABLE: the rows to lock are known, and a lock waits where a
-//! serialisation failure starts over. Lock a stream before its task, an owner before what is counted for it, and
-//! streams in id order. Deadlocks and serialisation failures are still retried within `limits.store_call_timeout_ms`.
+//! Transactions use READ COMMITTED, not SERIALIZABLE: the rows to lock are known, and a lock waits
+//! where a serialisation failure starts over. Lock a stream before its task, an owner before what
+//! is counted for it, and streams in id order. Deadlocks and serialisation failures are still
+//! retried within `limits.store_call_timeout_ms`.
 //!
-//! Acknowledged means durable, so connections turn `synchronous_commit` on where it is `off`. Other values, which
-//! concern standbys, are kept.
+//! Acknowledged means durable, so connections turn `synchronous_commit` on where it is `off`. Other
+//! values, which concern standbys, are kept.
 
 mod append_batch;
 mod append_plan;
@@ -75,7 +77,8 @@ pub struct Database {
 struct PoolSizes {
     calls: usize,
     appends: usize,
-    /// How many of those the chunks use. The others are for the queues and for usage, which each run one batch at a time.
+    /// How many of those the chunks use. The others are for the queues and for usage, which each
+    /// run one batch at a time.
     appenders: usize,
     figures: usize,
 }
@@ -96,8 +99,8 @@ impl PoolSizes {
     }
 }
 
-/// How many connections a node opens to a server that allows `granted`: at most half, which leaves room for a second
-/// node, and one for each pool at least.
+/// How many connections a node opens to a server that allows `granted`: at most half, which leaves
+/// room for a second node, and one for each pool at least.
 #[must_use]
 pub fn connections_used(granted: usize, limits: &Limits) -> usize {
     limits.store_connections_max.min((granted / 2).max(3))
@@ -119,6 +122,7 @@ impl Database {
         let probed = probed.map_err(|error| privileges::explained(error, &target))?;
         target.schema = probed.schema;
         target.is_pooled = probed.is_pooled;
+
         let used = connections_used(probed.connections_max, limits);
         if used < limits.store_connections_max {
             tracing::warn!(
@@ -128,6 +132,7 @@ impl Database {
                  uses a smaller connection pool"
             );
         }
+
         let shared = Shared::default();
         let shares = PoolSizes::of(used);
         let pool = Arc::new(Pool::new(
@@ -137,6 +142,7 @@ impl Database {
             limits,
             Plans::ByStatistics,
         )?);
+
         // The probe's connections may still count against the limit.
         let reached = pool
             .read(|c| async move { c.count("SELECT 1::bigint", &[]).await })
@@ -158,6 +164,7 @@ impl Database {
                  the SQL statement `{UNMARK_COPIED}`"
             );
         }
+
         let life = &format!(
             "SELECT {} | ({NEXT_ID})",
             first_writer_of(migrations::newest(Dialect::Postgres))
@@ -166,6 +173,7 @@ impl Database {
             pool.read(|c| async move { c.count(life, &[]).await })
                 .await?,
         );
+
         let was_finalized = Box::pin(upgrade::admit_node(&pool)).await?;
         let append_pool = Arc::new(Pool::new(
             &target,
@@ -174,6 +182,7 @@ impl Database {
             limits,
             Plans::ByKey,
         )?);
+
         // Now, before the other pool can take all that a pooler has.
         let reached = append_pool
             .read(|c| async move { c.count("SELECT 1::bigint", &[]).await })
@@ -182,6 +191,7 @@ impl Database {
         let appends = Appends::start(&append_pool, shares.appenders, limits, begin_tasks);
         let filter_indexes = FilterIndexes::new(&target, limits);
         filter_indexes.check(&pool).await?;
+
         let contention = Contention::new(limits);
         let shared_reads = SharedCalls::reads(&pool);
         let shared_writes = SharedCalls::writes(&pool, contention.lock_wait);
@@ -226,13 +236,14 @@ impl Database {
         write(&self.pool, statements)
     }
 
-    /// Like [`Self::read`], on a connection that plans [`Plans::ByKey`]. For rare reads only: chunks wait for these.
+    /// Like [`Self::read`], on a connection that plans [`Plans::ByKey`]. For rare reads only:
+    /// chunks wait for these.
     pub(crate) fn read_by_key(&self, statements: Statements) -> Execution<'_> {
         read(&self.append_pool, statements)
     }
 
-    /// Deletes the tickets of this writer's settled writes, and all tickets and clocks older than a day. Also closes idle
-    /// connections, and retires the journals of nodes that are gone.
+    /// Deletes the tickets of this writer's settled writes, and all tickets and clocks older than a
+    /// day. Also closes idle connections, and retires the journals of nodes that are gone.
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
         self.filter_indexes.check(&self.pool).await?;
@@ -306,6 +317,7 @@ pub(crate) async fn migrate(
         );
         return Err(StoreError::Unavailable(problem).into());
     }
+
     let exists = "SELECT count(*) FROM pg_namespace WHERE nspname = ?1::text";
     let is_missing = sql.count(exists, &values![schema]).await? == 0;
     sql.batch("COMMIT").await?;
@@ -319,6 +331,7 @@ pub(crate) async fn migrate(
         ))
         .await?;
     }
+
     migrations::migrate(sql).await?;
     grants::revoke(sql, trusted).await
 }

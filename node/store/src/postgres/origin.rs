@@ -1,9 +1,10 @@
 //! Detects that PostgreSQL was restored with its own tools, which tell Muster nothing.
 //!
 //! Nodes keep rewriting the row `origin` in `meta` with facts that a restore does not preserve:
-//! * The transaction and the database that wrote the row. `pg_restore` writes it again, so its `xmin` no longer matches.
-//! * The WAL timeline, which changes in a point-in-time recovery. It also changes in a failover, but a standby was already
-//!   running when the row was written, and a recovered server was not.
+//! * The transaction and the database that wrote the row. `pg_restore` writes it again, so its
+//!   `xmin` no longer matches.
+//! * The WAL timeline, which changes in a point-in-time recovery. It also changes in a failover,
+//!   but a standby was already running when the row was written, and a recovered server was not.
 
 use muster_actors::ports::store::StoreResult;
 
@@ -28,7 +29,9 @@ pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure
     fn read(row: &mut Row<'_>) -> Result<(Vec<u8>, [u64; 3]), Failure> {
         Ok((row.take()?, [row.take()?, row.take()?, row.take()?]))
     }
-    // The lock has its own statement, so that the next one reads the version of whichever node was first.
+
+    // The lock has its own statement, so that the next one reads the version of whichever node was
+    // first.
     sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
         .await?;
     let query = format!(
@@ -50,7 +53,8 @@ pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Returns whether the database was restored. The row then stays as it is, so that the next node to start sees that too.
+/// Returns whether the database was restored. The row then stays as it is, so that the next node to
+/// start sees that too.
 async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
     let is_restored = check(sql, timeline).await?;
     if !is_restored {
@@ -68,16 +72,19 @@ fn was_restored(
         .split(' ')
         .filter_map(|word| word.parse().ok())
         .collect();
+
     // `muster store copy` empties the row.
     let [writer, old_database, old_timeline, written_ms] = numbers[..] else {
         return false;
     };
+
     let has_new_timeline =
         old_timeline != 0 && timeline.is_some_and(|timeline| timeline != old_timeline);
     (writer, old_database) != (xmin, database) || (has_new_timeline && started_ms > written_ms)
 }
 
-/// Renews the row while the node runs, so that the next start does not take a failover for a restore.
+/// Renews the row while the node runs, so that the next start does not take a failover for a
+/// restore.
 pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
     let timeline = Box::pin(timeline(pool)).await;
     if pool
@@ -91,6 +98,7 @@ pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
              incomplete. Stop all nodes, then start them again"
         );
     }
+
     Ok(())
 }
 
@@ -109,6 +117,7 @@ mod tests {
             was_restored(stored, [700, 16384, 6000], Some(2)),
             "point-in-time recovery"
         );
+
         assert!(
             !was_restored(stored, [700, 16384, 6000], Some(1)),
             "restart"
@@ -117,6 +126,7 @@ mod tests {
             !was_restored(stored, [700, 16384, 4000], Some(2)),
             "failover"
         );
+
         assert!(
             !was_restored(stored, [700, 16384, 6000], None),
             "unknown timeline"

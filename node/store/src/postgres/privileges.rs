@@ -16,6 +16,7 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
     let StoreError::Unavailable(text) = &error else {
         return error;
     };
+
     let role = target.config.get_user().unwrap_or("the node's role");
     let advice = if text.ends_with(DENIED) || text.ends_with(NO_SCHEMA) {
         let schema = target
@@ -72,11 +73,13 @@ fn advice(text: &str, role: &str, database: &str, schema: &str) -> String {
             "ask the database's owner to run GRANT CONNECT ON DATABASE {in_database} TO {role}. For a new schema, also run CREATE SCHEMA {schema} AUTHORIZATION {role}"
         );
     }
+
     if message.contains("plpgsql") {
         return format!(
             "ask an administrator to run this in the database {in_database}: GRANT USAGE ON LANGUAGE plpgsql TO {role}"
         );
     }
+
     if message.contains("owner") {
         return format!(
             "the tables belong to another role, and only that role can migrate them. Connect as that role. \
@@ -84,12 +87,14 @@ fn advice(text: &str, role: &str, database: &str, schema: &str) -> String {
              BY <current owner> TO {role}"
         );
     }
+
     if message.contains("table") || message.contains("sequence") {
         return format!(
             "ask the tables' owner to run this in the database {in_database}: GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO \
              {role}; GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO {role}"
         );
     }
+
     format!(
         "the node needs to create tables. Ask the database's owner or an administrator to run this in the database \
          {in_database}: GRANT USAGE, CREATE ON SCHEMA {schema} TO {role}"
@@ -126,10 +131,12 @@ mod tests {
             ),
             ("must be owner of table users (42501)", "REASSIGN OWNED BY"),
         ];
+
         for (text, grant) in cases {
             let said = explained(StoreError::Unavailable(text.into()), &config).to_string();
             assert!(said.contains(text) && said.contains(grant), "{said}");
         }
+
         let other = StoreError::Unavailable("closed".into());
         assert_eq!(explained(other.clone(), &config), other);
     }

@@ -1,7 +1,7 @@
 //! Lets small calls about single tasks share their round trips, without a statement for many rows.
 //!
-//! The calls that wait run side by side on one connection, which pipelines their statements. The next group begins when the
-//! previous one has ended, or after [`LINGER`].
+//! The calls that wait run side by side on one connection, which pipelines their statements. The
+//! next group begins when the previous one has ended, or after [`LINGER`].
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -80,11 +80,13 @@ async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
         let calls = batches
             .next(|call| call.task.is_none_or(|task| tasks.insert(task)))
             .await;
+
         while running.try_join_next().is_some() {}
         match kind {
             Kind::Reads => running.spawn(read(pool.clone(), calls)),
             Kind::Writes(lock_wait) => running.spawn(write(pool.clone(), lock_wait, calls)),
         };
+
         if running.len() < GROUPS_MAX {
             drop(tokio::time::timeout(LINGER, running.join_next()).await);
         } else if tokio::time::timeout(SLOW, running.join_next())
@@ -94,14 +96,16 @@ async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
             running.detach_all();
         }
     }
+
     running.detach_all();
 }
 
-/// Groups that take longer than this no longer hold up the next. During an outage, a call would otherwise time out in the
-/// queue and then once more in its group.
+/// Groups that take longer than this no longer hold up the next. During an outage, a call would
+/// otherwise time out in the queue and then once more in its group.
 const SLOW: Duration = Duration::from_millis(250);
 
-/// Fails if the connection or the transaction has a fault that may pass. Otherwise returns each call's own result.
+/// Fails if the connection or the transaction has a fault that may pass. Otherwise returns each
+/// call's own result.
 async fn run_all(
     connection: Connection,
     calls: &[Statements],
@@ -132,6 +136,7 @@ async fn read(pool: Arc<Pool>, calls: Vec<Call>) {
                 .for_each(|reply| reply.send(Err(error.clone())));
         }
     };
+
     for ((result, reply), statements) in results.into_iter().zip(replies).zip(statements) {
         if result.as_ref().is_err_and(may_succeed_alone) {
             let pool = pool.clone();
@@ -149,7 +154,8 @@ fn split(calls: Vec<Call>) -> (Vec<Statements>, Vec<Reply<Output, StoreError>>) 
         .unzip()
 }
 
-/// If one call is refused, or has to wait for a lock or a stream's chunks, each gets a transaction of its own.
+/// If one call is refused, or has to wait for a lock or a stream's chunks, each gets a transaction
+/// of its own.
 async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
     // All nodes lock streams in this order.
     calls.sort_by_key(|call| call.task);
@@ -169,6 +175,7 @@ async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
             result => result,
         }
     };
+
     match pool.write_within(Some(lock_wait), together).await {
         Ok(outputs) => replies
             .into_iter()

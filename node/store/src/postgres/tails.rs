@@ -1,5 +1,5 @@
-//! What a node knows of its own journals and of the streams attached to them. It may forget any of it at any time: a tail
-//! is then read from the database.
+//! What a node knows of its own journals and of the streams attached to them. It may forget any of
+//! it at any time: a tail is then read from the database.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -12,7 +12,8 @@ use smol_str::SmolStr;
 use crate::logs::journals::{Attachment, COMPACTED_MAX, RecordCodec, TAIL_BYTES_MAX};
 use crate::logs::segments::{self, KeyHash};
 
-/// The bytes that one transaction compacts, unless a single tail is larger. Its streams wait meanwhile.
+/// The bytes that one transaction compacts, unless a single tail is larger. Its streams wait
+/// meanwhile.
 const COMPACTION_BYTES: usize = 512 * 1024;
 
 pub type KeyHashes = HashSet<KeyHash, RandomState>;
@@ -43,7 +44,8 @@ impl Tail {
         }
     }
 
-    /// Returns whether the journal can take the append. If not, the tail is only good for being compacted.
+    /// Returns whether the journal can take the append. If not, the tail is only good for being
+    /// compacted.
     fn stage(&mut self, append: &Append) -> bool {
         let seqs = self.attachment.last_seq + self.chunks.len() as u64 + 1..;
         self.bytes += append.weight();
@@ -168,7 +170,8 @@ impl Tails {
             .map(|tail| (tail.attachment, tail.chunks[..tail.committed].to_vec()))
     }
 
-    /// Returns whether the append can be journaled. If not, its stream must be compacted before anything else.
+    /// Returns whether the append can be journaled. If not, its stream must be compacted before
+    /// anything else.
     pub fn stage(&mut self, append: &Append) -> bool {
         let Some(id) = self
             .tails
@@ -177,6 +180,7 @@ impl Tails {
         else {
             return false;
         };
+
         let has_room = self
             .journals
             .values()
@@ -189,12 +193,14 @@ impl Tails {
                 .tails
                 .get_mut(&append.task)
                 .is_some_and(|tail| tail.stage(append));
+
         if is_staged && let Some(journal) = self.journals.get_mut(&id) {
             journal.bytes += append.weight();
             // The other half is for the next journal, while this one is compacted.
             self.current
                 .take_if(|current| *current == id && journal.bytes > self.bytes_max / 2);
         }
+
         is_staged
     }
 
@@ -205,10 +211,12 @@ impl Tails {
             let Some(tail) = self.tails.get_mut(&task) else {
                 continue;
             };
+
             let id = tail.attachment.journal;
             let Some(journal) = self.journals.get_mut(&id) else {
                 continue;
             };
+
             let row = rows.entry(id).or_insert_with(|| {
                 journal.rows += 1;
                 let server = journal.server.clone();
@@ -225,6 +233,7 @@ impl Tails {
             row.records
                 .push(tail.codec.encode(&tail.chunks[tail.committed..]));
         }
+
         rows.into_values().collect()
     }
 
@@ -236,7 +245,8 @@ impl Tails {
         }
     }
 
-    /// Takes note of a fence that has changed; `None` if the journal is closed. Leaves in the row what may still be written.
+    /// Takes note of a fence that has changed; `None` if the journal is closed. Leaves in the row
+    /// what may still be written.
     pub fn refused(&mut self, row: &mut JournalRow, fenced: Option<Vec<TaskId>>) {
         if let Some(journal) = self.journals.get_mut(&row.journal) {
             journal.is_closed = fenced.is_none();
@@ -245,6 +255,7 @@ impl Tails {
             self.current
                 .take_if(|current| *current == row.journal && journal.is_closed);
         }
+
         let entries = std::mem::take(&mut row.tasks)
             .into_iter()
             .zip(std::mem::take(&mut row.records));

@@ -145,6 +145,7 @@ impl Proxy {
                             Cut::Nothing
                         }
                     };
+
                     let (from_client, to_client) = client.into_split();
                     let (from_server, to_server) = server.into_split();
                     let is_last = Arc::new(AtomicBool::new(false));
@@ -159,6 +160,7 @@ impl Proxy {
                 });
             }
         });
+
         Self {
             port,
             is_cutting,
@@ -174,7 +176,8 @@ impl Proxy {
     }
 }
 
-/// A message with its type: one byte of that, four of its length, the rest. The first of a client has no type.
+/// A message with its type: one byte of that, four of its length, the rest. The first of a client
+/// has no type.
 async fn message(from: &mut OwnedReadHalf, has_type: bool) -> std::io::Result<Vec<u8>> {
     let mut message = vec![0; if has_type { 5 } else { 4 }];
     from.read_exact(&mut message).await?;
@@ -210,6 +213,7 @@ async fn pass_on(
                 is_last.store(true, Ordering::SeqCst);
             }
         }
+
         if to.write_all(&message).await.is_err() {
             return;
         }
@@ -251,6 +255,7 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
         parent: Some(key(1).id),
         ..credential(n, CredentialKind::Session, owner)
     };
+
     say!(
         store.operator_hash(hash(90)),
         store.operator_hash(hash(91)),
@@ -285,6 +290,7 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
         store.unblock(one.id, two.id),
         store.unblock(one.id, two.id),
     );
+
     let read = store.agent(two.id).await.unwrap();
     let new = Agent {
         name: "New".into(),
@@ -319,6 +325,7 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         store.add_note(order(1).id, note, 1),
         store.claim_stream(order(1).id, 10, 10_000),
     );
+
     let epoch = store.stream_head(order(1).id, 0, 0).await.unwrap().epoch;
     let first = order(1).id;
     let at_once = at(90);
@@ -329,6 +336,7 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         by: one.id,
         now: at_once,
     };
+
     say!(
         store.reassign_task(reassign.clone()),
         store.reassign_task(Reassign {
@@ -339,6 +347,7 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         append(store, append_of(first, epoch, 4..=4)),
         append(store, append_of(first, epoch, 4..=4)),
     );
+
     let finish = |ending| Finish {
         task: first,
         epoch,
@@ -445,12 +454,14 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
             }
             c.count("SELECT 7::bigint", &[]).await
         });
+
         assert_eq!(
             (done.await, tries.load(Ordering::Relaxed)),
             (Ok(7), 4),
             "{code}"
         );
     }
+
     let tries = AtomicU64::new(0);
     let tries = &tries;
     let refused = pool(&store).write(|c| async move {
@@ -464,10 +475,12 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
         1,
         "what cannot succeed is not tried again"
     );
+
     // Two that wait for each other: PostgreSQL ends one, which then comes second.
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
+
     let both = |first: u8, second: u8| {
         let store = &store;
         pool(store).write(move |c| async move {
@@ -514,12 +527,14 @@ impl Producer {
             .read_chunks(self.task, 0, u64::MAX >> 1, usize::MAX)
             .await
             .unwrap();
+
         let acknowledged = self.progress.acknowledged_seq.load(Ordering::Relaxed);
         assert!(
             chunks.len() as u64 >= acknowledged,
             "{} of {acknowledged}",
             chunks.len()
         );
+
         assert!(
             chunks
                 .iter()
@@ -552,6 +567,7 @@ async fn produce(store: Arc<SqlStore>, id: TaskId, progress: Arc<Progress>) {
                     })
             }
         };
+
         match result {
             Ok(next) => owned = Some(next),
             Err(error) => {
@@ -594,9 +610,11 @@ async fn a_restart_loses_nothing_that_was_acknowledged() {
     let client = add_agent(&*store, 1, None).await;
     let provider = add_agent(&*store, 2, None).await;
     let mut producers = Vec::new();
+
     for n in 1..=8 {
         producers.push(Producer::start(store.clone(), task(n, &client, &provider)).await);
     }
+
     for outlasts_calls in [false, false, true] {
         until_each_has_written(&producers).await;
         server.stop_immediately();
@@ -609,12 +627,15 @@ async fn a_restart_loses_nothing_that_was_acknowledged() {
                 "{checked:?}"
             );
         }
+
         server.launch();
     }
+
     until_each_has_written(&producers).await;
     for producer in producers {
         producer.stop_and_check(&store).await;
     }
+
     assert_eq!(store.check(at(1)).await, Ok(()));
     store.close().await;
 }
@@ -629,6 +650,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
     let provider = add_agent(&here, 2, None).await;
     let order = task(1, &client, &provider);
     there.create_task(order.clone(), None).await.unwrap();
+
     let old = here.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     append(&here, append_of(order.id, old, 1..=2))
         .await
@@ -639,6 +661,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         append(&here, append_of(order.id, old, 3..=3)).await,
         Err(StoreError::Fenced)
     );
+
     let ending = Ending::cancelled(None);
     let finish = Finish {
         task: order.id,
@@ -652,6 +675,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         here.finish_task(finish.clone()).await,
         Err(StoreError::Fenced)
     );
+
     assert_eq!(
         append(&there, append_of(order.id, new.epoch, 3..=3)).await,
         Ok(())
@@ -661,6 +685,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         [chunk(3)],
         "readers look anywhere"
     );
+
     let finish = Finish {
         epoch: new.epoch,
         last_seq: 3,
@@ -670,6 +695,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         there.finish_task(finish).await.unwrap().status,
         TaskStatus::Cancelled
     );
+
     // Asked of both at once, no more than one bound's worth is let in.
     let owner = Owner::Agent(client.id);
     let keys = (10..40_u8).map(|n| {
@@ -681,6 +707,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
         .into_iter()
         .filter(Result::is_ok)
         .count();
+
     assert_eq!(made, 7, "with the first one");
     let claims = (0..20).map(|n| {
         let store = if n % 2 == 0 { &here } else { &there };
@@ -699,6 +726,7 @@ async fn tickets_of_writes_are_forgotten() {
     for n in 1..=50 {
         store.create_user(user(n)).await.unwrap();
     }
+
     assert_eq!(server.query("tickets", "SELECT count(*) FROM writes"), "50");
     store.clean_up().await.unwrap();
     assert_eq!(
@@ -721,6 +749,7 @@ async fn a_statement_that_times_out_frees_its_connection_for_a_waiting_call() {
         .await
         .unwrap();
     store.create_user(user(1)).await.unwrap();
+
     let slow = pool(&store)
         .once(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await });
     let (slow, waiting) = tokio::join!(slow, store.user(user(1).id));
@@ -740,6 +769,7 @@ async fn calls_time_out_on_a_hung_statement_and_without_a_free_connection() {
         .await
         .unwrap();
     store.create_user(user(1)).await.unwrap();
+
     let hung = pool(store).write(|c| async move {
         c.batch("SET LOCAL statement_timeout = 0").await?;
         c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await
@@ -752,6 +782,7 @@ async fn calls_time_out_on_a_hung_statement_and_without_a_free_connection() {
         matches!(waiting, Ok(Err(StoreError::Unavailable(_)))),
         "{waiting:?}"
     );
+
     assert_eq!(
         store.user(user(1).id).await,
         Ok(user(1)),
@@ -774,10 +805,12 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
         format!("{all}|{all}"),
         "each migration once"
     );
+
     for store in stores {
         assert_eq!(store.check(at(1)).await, Ok(()));
         store.close().await;
     }
+
     let _none = server.query(
         "migrated",
         "INSERT INTO muster_schema (version) VALUES (99)",
@@ -787,6 +820,7 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
         "migrated",
         "UPDATE meta SET value = '0999 9.0.0' WHERE key = 'oldest_release'",
     );
+
     let refused = SqlStore::postgres(&url, None, &Limits::default())
         .await
         .err()
@@ -795,6 +829,7 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
         refused.to_string().contains("Use a newer release"),
         "{refused}"
     );
+
     let _none = server.query(
         "postgres",
         "CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0",
@@ -821,9 +856,11 @@ async fn the_server_is_verified_as_the_settings_say() {
     let key = file("server.key", made.signing_key.serialize_pem());
     let wrong = file("other.crt", other.cert.pem());
     std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+
     for path in [folder.path(), &certificate, &key] {
         muster_test_postgres::hand_over(path);
     }
+
     let settings = |certificate: &Path, key: &Path| {
         [
             "fsync=off".to_owned(),
@@ -844,17 +881,20 @@ async fn the_server_is_verified_as_the_settings_say() {
         store.close().await;
         encrypted
     };
+
     assert_eq!(opened("disable", None).await, Ok(0));
     assert_eq!(opened("prefer", None).await, Ok(1));
     assert_eq!(opened("require", None).await, Ok(1));
     assert_eq!(opened("verify-full", Some(&certificate)).await, Ok(1));
     assert_eq!(opened("require", Some(&certificate)).await, Ok(1));
+
     for mode in ["verify-full", "require", "prefer"] {
         assert!(
             opened(mode, Some(&wrong)).await.is_err(),
             "{mode} with another's certificate"
         );
     }
+
     let named = file("named.crt", elsewhere.cert.pem());
     assert!(opened("verify-full", Some(&named)).await.is_err());
     let error = opened("verify-full", None).await.unwrap_err().to_string();
@@ -862,6 +902,7 @@ async fn the_server_is_verified_as_the_settings_say() {
         error.contains("store.tls_ca") && !error.contains(muster_test_postgres::PASSWORD),
         "{error}"
     );
+
     for bad in ["no-verify", "whatever"] {
         let error = opened(bad, None).await.unwrap_err().to_string();
         assert!(
@@ -869,6 +910,7 @@ async fn the_server_is_verified_as_the_settings_say() {
             "{error}"
         );
     }
+
     let wrong_password = url.replace(muster_test_postgres::PASSWORD, "another");
     let error = SqlStore::postgres(&wrong_password, None, &impatient())
         .await
@@ -890,7 +932,8 @@ async fn plan(c: &pool::Connection, sql: &str, values: &[Value<'_>]) -> String {
     lines.unwrap().join("\n")
 }
 
-/// Much that was sent by and to two agents, of which little has failed or waits; and much that waits for a webhook.
+/// Much that was sent by and to two agents, of which little has failed or waits; and much that
+/// waits for a webhook.
 const HISTORY: &str = "
     INSERT INTO messages (id, from_agent, to_agent, open, status, lost, guarantee, version, inserted_at, expires_at, kind, bytes)
     SELECT gen_random_uuid(), ('01010101-0101-0101-0101-01010101010' || n % 2)::uuid,
@@ -911,6 +954,7 @@ async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
     use muster_protocol::base::ids::{AgentId, WebhookId};
     use muster_protocol::messages::message::MessageStatus;
     use muster_protocol::webhooks::{Events, Webhook};
+
     let server = Server::start_without_fsync();
     let store = open(&server.database("plans")).await;
     let owner = Owner::Agent(add_agent(&store, 1, None).await.id);
@@ -926,12 +970,14 @@ async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
         failing_since: None,
         disabled_at: None,
     };
+
     store.create_webhook(webhook, 1).await.unwrap();
     pool(&store)
         .read(|c| async move {
             for statement in HISTORY.split(';') {
                 c.batch(statement).await?;
             }
+
             let own = AgentId::from_bytes([1; 16]);
             let of_status = |status| MessageFilter {
                 party: Party::Agent(own),
@@ -940,6 +986,7 @@ async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
                 kind: None,
                 status: Some(status),
             };
+
             for (status, indexes) in [
                 (MessageStatus::Failed, &["messages_lost_by_sender", "messages_lost_by_recipient"][..]),
                 (MessageStatus::Queued, &["messages_open"][..]),
@@ -953,6 +1000,7 @@ async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
                     assert!(indexes.iter().all(|index| plan.contains(index)), "{status:?}: {plan}");
                 }
             }
+
             let waiting = plan(&c, WAITING, &values![[1; 16], 1_000_i64]).await;
             assert!(waiting.contains("Index Only Scan using messages_open"), "{waiting}");
             let due = plan(&c, webhooks::DUE, &values![9_i64]).await;

@@ -19,11 +19,13 @@ pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
         .read(|c| async move { stored_version(&Sql::Postgres(&c)).await })
         .await?;
     if version > newest(Dialect::Postgres) {
-        // The ticket of this write shows the other nodes that an older one is active. If the upgrade is being finalized
-        // right now, either they see the ticket before they turn a feature on, or this node sees the new record.
+        // The ticket of this write shows the other nodes that an older one is active. If the
+        // upgrade is being finalized right now, either they see the ticket before they turn a
+        // feature on, or this node sees the new record.
         pool.write(|c| async move { c.count("SELECT 1::bigint", &[]).await })
             .await?;
     }
+
     pool.repeatable(|c| async move { rollback::admit_node(&Sql::Postgres(&c)).await })
         .await
 }
@@ -31,7 +33,8 @@ pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
 /// Makes this release the oldest that can run on the store.
 ///
 /// # Errors
-/// The database cannot be reached, has the schema of another release, or is in use by an older node.
+/// The database cannot be reached, has the schema of another release, or is in use by an older
+/// node.
 pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<()> {
     let mut target = Target::new(settings, limits)?;
     let probed = Box::pin(probe(&target, Duration::ZERO)).await;

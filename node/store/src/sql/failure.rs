@@ -93,7 +93,8 @@ impl Failure {
                         SqlState::FEATURE_NOT_SUPPORTED,
                         // Behind a pooler, another process has left a statement of that name.
                         SqlState::DUPLICATE_PSTATEMENT,
-                        // An earlier statement of the same round trip has failed, and its error was not read first.
+                        // An earlier statement of the same round trip has failed, and its error was
+                        // not read first.
                         SqlState::IN_FAILED_SQL_TRANSACTION,
                     ]
                     .contains(code)
@@ -126,12 +127,14 @@ impl Failure {
         matches!(self, Self::Sql(error) if error.code().is_some_and(|code| codes.contains(code)))
     }
 
-    /// Whether the server is down, hung, stopping or read-only, which makes all connections to it useless.
+    /// Whether the server is down, hung, stopping or read-only, which makes all connections to it
+    /// useless.
     #[must_use]
     pub fn is_server_failure(&self) -> bool {
         let Self::Sql(error) = self else {
             return matches!(self, Self::NoAnswer);
         };
+
         match error.code() {
             Some(code) => [
                 SqlState::READ_ONLY_SQL_TRANSACTION,

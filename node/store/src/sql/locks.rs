@@ -24,6 +24,7 @@ impl Lockable {
         if ids.is_empty() || sql.dialect() == Dialect::Sqlite {
             return Ok(HashSet::new());
         }
+
         let Self {
             table,
             key,
@@ -39,8 +40,8 @@ impl Lockable {
     }
 }
 
-/// Rows that many tasks share, such as a rule's counter. Under load some transaction nearly always holds one, so a node that
-/// skipped every locked row would never get it.
+/// Rows that many tasks share, such as a rule's counter. Under load some transaction nearly always
+/// holds one, so a node that skipped every locked row would never get it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedRows {
     pub table: &'static str,
@@ -49,14 +50,16 @@ pub struct SharedRows {
     pub condition: &'static str,
 }
 
-/// The transactions of this role that have run for less time than a shared transaction waits for a lock.
+/// The transactions of this role that have run for less time than a shared transaction waits for a
+/// lock.
 const YOUNG_TRANSACTIONS: &str =
     "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL
     AND xact_start > clock_timestamp() - current_setting('statement_timeout')::interval / 25";
 
 impl SharedRows {
-    /// Returns the ids of the rows that a long transaction has locked. It keeps no lock, so the caller can take the others in
-    /// their usual order. It rolls back to a savepoint, so no other statement may run beside it.
+    /// Returns the ids of the rows that a long transaction has locked. It keeps no lock, so the
+    /// caller can take the others in their usual order. It rolls back to a savepoint, so no other
+    /// statement may run beside it.
     pub async fn stalled(
         self,
         sql: &Sql<'_>,
@@ -65,6 +68,7 @@ impl SharedRows {
         if ids.is_empty() {
             return Ok(HashSet::new());
         }
+
         let Self {
             table,
             key,
@@ -76,6 +80,7 @@ impl SharedRows {
         let query = format!(
             "WITH young AS ({YOUNG_TRANSACTIONS}) SELECT {key} {rows} AND ctid <> ALL(ARRAY(SELECT ctid {rows} FOR UPDATE SKIP LOCKED))"
         );
+
         // PostgreSQL would otherwise repeat what this transaction has first read of the others.
         sql.defer("SELECT pg_stat_clear_snapshot()", &[]).await?;
         sql.defer("SAVEPOINT probe", &[]).await?;

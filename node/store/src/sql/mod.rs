@@ -1,11 +1,14 @@
-//! The database port: statements with typed values and rows, so that each transaction is written once.
+//! The database port: statements with typed values and rows, so that each transaction is written
+//! once.
 //!
-//! Statements use PostgreSQL syntax with `?1` for the first value, and each driver adapts them ([`statement`]). SQLite
-//! has a single writer, so `Sql::lock` and `FOR UPDATE` cost nothing there. Its futures are ready at once, which lets
-//! the writer thread poll them once within a group commit. PostgreSQL's tickets and retries stay below this port.
-//! `Sql::each` handles many rows in one round trip, and `Sql::defer` takes no round trip of its own.
+//! Statements use PostgreSQL syntax with `?1` for the first value, and each driver adapts them
+//! ([`statement`]). SQLite has a single writer, so `Sql::lock` and `FOR UPDATE` cost nothing there.
+//! Its futures are ready at once, which lets the writer thread poll them once within a group
+//! commit. PostgreSQL's tickets and retries stay below this port. `Sql::each` handles many rows in
+//! one round trip, and `Sql::defer` takes no round trip of its own.
 //!
-//! Only the chunk append paths, which have nothing in common, and a few statements (`Sql::dialect`) exist twice.
+//! Only the chunk append paths, which have nothing in common, and a few statements (`Sql::dialect`)
+//! exist twice.
 
 pub mod failure;
 mod ids;
@@ -52,7 +55,8 @@ pub enum Sql<'a> {
     Postgres(&'a Lease),
 }
 
-/// Decodes a row. A plain function, so that a query is compiled once for each type of result, not for each caller.
+/// Decodes a row. A plain function, so that a query is compiled once for each type of result, not
+/// for each caller.
 pub type Decode<T> = fn(&mut Row<'_>) -> Result<T, Failure>;
 
 /// Takes a row, and says whether the next one is wanted.
@@ -80,8 +84,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs a statement whose result is not needed. PostgreSQL gets it together with the transaction's next statement or its
-    /// COMMIT, and that one fails if this one does.
+    /// Runs a statement whose result is not needed. PostgreSQL gets it together with the
+    /// transaction's next statement or its COMMIT, and that one fails if this one does.
     pub async fn defer(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => self.execute(sql, values).await.map(drop),
@@ -93,7 +97,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Makes sure that a query is sent as soon as it is polled, so that no query which is pipelined after it overtakes it.
+    /// Makes sure that a query is sent as soon as it is polled, so that no query which is pipelined
+    /// after it overtakes it.
     pub async fn prepare(&self, sql: &str) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => Ok(()),
@@ -162,7 +167,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Shows all rows of a query to `visit`, with one in memory at a time. It does not work behind a pooler.
+    /// Shows all rows of a query to `visit`, with one in memory at a time. It does not work behind
+    /// a pooler.
     pub(crate) async fn scan(
         &self,
         sql: &str,
@@ -219,8 +225,8 @@ impl Sql<'_> {
         Ok(found)
     }
 
-    /// Reads rows up to a byte budget, measured by `weight`, but at least one. PostgreSQL sends the whole result, so
-    /// its statement must limit the bytes itself.
+    /// Reads rows up to a byte budget, measured by `weight`, but at least one. PostgreSQL sends the
+    /// whole result, so its statement must limit the bytes itself.
     pub async fn within<T: Send>(
         &self,
         sql: &str,
@@ -283,8 +289,8 @@ impl Sql<'_> {
         Ok(self.optional(sql, values, |_| Ok(())).await?.is_some())
     }
 
-    /// Locks the rows of a query before the next statement runs, and until the transaction ends. A no-op in SQLite, which has a
-    /// single writer.
+    /// Locks the rows of a query before the next statement runs, and until the transaction ends. A
+    /// no-op in SQLite, which has a single writer.
     pub async fn lock(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => Ok(()),
@@ -292,8 +298,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs an `INSERT … VALUES`, `UPDATE` or `DELETE` for each row of values in one round trip, and returns the number
-    /// of changed rows. Except for inserts, no two may target the same row.
+    /// Runs an `INSERT … VALUES`, `UPDATE` or `DELETE` for each row of values in one round trip,
+    /// and returns the number of changed rows. Except for inserts, no two may target the same row.
     pub async fn each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
         if let [row] = rows {
             self.execute(sql, row).await
@@ -315,8 +321,9 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, whose first value is its id, and returns whether each
-    /// was inserted. SQLite uses the change count, because `RETURNING` needs a statement journal and takes 50% longer.
+    /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, whose first value is its id, and
+    /// returns whether each was inserted. SQLite uses the change count, because `RETURNING` needs a
+    /// statement journal and takes 50% longer.
     pub async fn each_new(
         &self,
         insert: &str,
@@ -329,6 +336,7 @@ impl Sql<'_> {
                 .map(|row| Ok(connection.execute(&insert, row)? > 0))
                 .collect();
         }
+
         let read = |row: &mut Row<'_>| row.take::<[u8; 16]>();
         let new = self
             .each_returning(&format!("{insert} RETURNING id"), rows, read)
@@ -398,8 +406,8 @@ fn visit_postgres(rows: &[tokio_postgres::Row], visit: Visit<'_>) -> Result<(), 
     Ok(())
 }
 
-/// Rewrites a single-row statement for many rows and transposes the values into columns. The column types come from the
-/// single-row statement.
+/// Rewrites a single-row statement for many rows and transposes the values into columns. The column
+/// types come from the single-row statement.
 async fn for_rows<'a>(
     connection: &Lease,
     sql: &str,

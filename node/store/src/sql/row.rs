@@ -62,8 +62,8 @@ impl<'r> Cell<'r> {
         }
     }
 
-    /// Deserializes JSON, or reports the `damage` and returns `None` if it is no JSON. JSON of another form fails, since a
-    /// newer node may have written it.
+    /// Deserializes JSON, or reports the `damage` and returns `None` if it is no JSON. JSON of
+    /// another form fails, since a newer node may have written it.
     pub(crate) fn document_unless<T: DeserializeOwned>(
         self,
         damage: Damage,
@@ -78,7 +78,8 @@ impl<'r> Cell<'r> {
         }
     }
 
-    /// JSON that is passed on, or `None` for NULL. If it is no JSON, reports the `damage` and returns the `substitute`.
+    /// JSON that is passed on, or `None` for NULL. If it is no JSON, reports the `damage` and
+    /// returns the `substitute`.
     pub(crate) fn json_or(self, substitute: &'static str, damage: Damage) -> Option<Json> {
         if matches!(self, Self::Null) || is_json(self.bytes()) {
             return Json::from_cell(self);
@@ -232,7 +233,8 @@ impl Column<'_> for f64 {
     }
 }
 
-/// Also reads `bytea`, in which PostgreSQL stores agents' text because its `text` cannot hold U+0000.
+/// Also reads `bytea`, in which PostgreSQL stores agents' text because its `text` cannot hold
+/// U+0000.
 impl<'r> Column<'r> for &'r str {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
         match cell {

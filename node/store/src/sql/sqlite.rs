@@ -6,7 +6,8 @@ use rusqlite::Connection;
 
 use super::{Failure, Row, Value, Visit};
 
-/// A SQLite connection. The lock is reentrant: a thread holds it for a whole call, and again for each statement.
+/// A SQLite connection. The lock is reentrant: a thread holds it for a whole call, and again for
+/// each statement.
 pub struct Embedded(ReentrantMutex<Connection>);
 
 impl Embedded {
@@ -58,6 +59,7 @@ impl Embedded {
         let mut found = statement
             .query(rusqlite::params_from_iter(values))
             .map_err(sql_error)?;
+
         while let Some(row) = found.next().map_err(sql_error)? {
             if !visit(&mut Row::Sqlite { row, next: 0 })? {
                 break;

@@ -1,7 +1,8 @@
 //! Adapts one SQL text to each database.
 //!
-//! Statements are written for PostgreSQL, with `?1` for the first parameter. For SQLite, casts and lock clauses are
-//! removed, functions are renamed and lists become `rarray`. For PostgreSQL, `INDEXED BY` hints are removed.
+//! Statements are written for PostgreSQL, with `?1` for the first parameter. For SQLite, casts and
+//! lock clauses are removed, functions are renamed and lists become `rarray`. For PostgreSQL,
+//! `INDEXED BY` hints are removed.
 
 use std::fmt::Write;
 use std::sync::{Arc, LazyLock};
@@ -38,8 +39,9 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
 
 /// Rewrites a statement for PostgreSQL to take many rows, as one array of each of `types`.
 ///
-/// `key IN (?1)` becomes a condition that cannot be hashed or merged, so under `Plans::ByKey` each row is looked up
-/// by its key. With `key = ?1` the planner may read the whole index of a table that it believes to be empty.
+/// `key IN (?1)` becomes a condition that cannot be hashed or merged, so under `Plans::ByKey` each
+/// row is looked up by its key. With `key = ?1` the planner may read the whole index of a table
+/// that it believes to be empty.
 pub fn for_rows(sql: &str, types: &[Type]) -> Arc<str> {
     kept(&ROWS, sql, |sql| rows_text(sql, types))
 }
@@ -68,7 +70,8 @@ const IN_SQLITE: &[(&str, &str)] = &[
     // SQLite matches the conditions of partial indexes literally.
     ("= true", "= 1"),
     ("= false", "= 0"),
-    // SQLite plans with the value of a bare parameter here, and so compiles the statement again for every call.
+    // SQLite plans with the value of a bare parameter here, and so compiles the statement again for
+    // every call.
     ("LIMIT ?", "LIMIT 0 + ?"),
 ];
 
@@ -115,6 +118,7 @@ fn without_locks(sql: &str) -> String {
         }
         text.push_str(rest.strip_prefix(" SKIP LOCKED").unwrap_or(rest));
     }
+
     text
 }
 
@@ -154,6 +158,7 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
         let _written = write!(arrays, "{comma}${number}::{}[]", kind.name());
         let _written = write!(names, "{comma}c{number}");
     }
+
     let sql = with_marks(&without_hints(&on_one_line(sql)), "x.c");
     if let Some((into, rest)) = sql.split_once(" VALUES (") {
         let (values, then) = rest.split_at(end_of_list(rest));
@@ -162,6 +167,7 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
             &then[1..]
         );
     }
+
     let from = match sql.split(' ').next() {
         Some("DELETE") => "USING",
         Some("SELECT") => "CROSS JOIN",
@@ -210,6 +216,7 @@ mod tests {
             &*for_sqlite(sql),
             "SELECT sum(x) FROM t INDEXED BY t_open WHERE open = 1 AND id IN rarray(?1) AND at < max(?2, ?3)"
         );
+
         assert_eq!(
             &*for_postgres(sql),
             "SELECT sum(x)::bigint FROM t WHERE open = true AND id = ANY($1) AND at < greatest($2, $3::bigint) \
@@ -220,6 +227,7 @@ mod tests {
             &*for_sqlite(once),
             "DELETE FROM t WHERE id IN (SELECT id FROM t WHERE (a = ?1)) AND b = 1"
         );
+
         let inner = "DELETE FROM t WHERE id IN (SELECT id FROM t LIMIT ?1 FOR UPDATE SKIP LOCKED) RETURNING id";
         assert_eq!(
             &*for_sqlite(inner),
@@ -236,6 +244,7 @@ mod tests {
         let mut query = connection
             .prepare(&for_sqlite("SELECT id FROM t ORDER BY id LIMIT ?1"))
             .unwrap();
+
         for limit in 0..3_usize {
             assert_eq!(query.query_map([limit], |_| Ok(())).unwrap().count(), limit);
         }
@@ -253,6 +262,7 @@ mod tests {
             "INSERT INTO t (a, b, c) SELECT x.c1, (SELECT max(n) FROM t WHERE a = x.c1), x.c2 \
              FROM unnest($1::uuid[], $2::int8[]) AS x (c1, c2) ON CONFLICT DO NOTHING"
         );
+
         assert_eq!(
             &*for_rows(
                 "UPDATE t SET b = (SELECT 1 FROM u WHERE v = 1) WHERE a = ?1 AND b < ?2 RETURNING a",
@@ -261,6 +271,7 @@ mod tests {
             "UPDATE t SET b = (SELECT 1 FROM u WHERE v = 1) FROM unnest($1::uuid[], $2::int8[]) AS x (c1, c2) \
              WHERE a = x.c1 AND b < x.c2 RETURNING a"
         );
+
         assert_eq!(
             &*for_rows("SELECT b FROM t WHERE a = ?1 AND b = ?2", &types),
             "SELECT b FROM t CROSS JOIN unnest($1::uuid[], $2::int8[]) AS x (c1, c2) WHERE a = x.c1 AND b = x.c2"

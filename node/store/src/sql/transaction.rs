@@ -1,7 +1,8 @@
 //! The statements of one store call, behind a box.
 //!
-//! The engines run every transaction through the same code: retries, timeouts and group commits. That code is compiled
-//! once, because it sees neither the type of the statements nor that of their result.
+//! The engines run every transaction through the same code: retries, timeouts and group commits.
+//! That code is compiled once, because it sees neither the type of the statements nor that of their
+//! result.
 
 use std::any::Any;
 use std::future::Future;
@@ -17,7 +18,8 @@ use super::{Failure, Sql};
 
 /// Makes a [`Transaction`] of `|sql| statements`, which own what they capture and may be run again.
 ///
-/// It is a macro because only code that knows an async closure's type can tell that the closure's future is `Send`.
+/// It is a macro because only code that knows an async closure's type can tell that the closure's
+/// future is `Send`.
 macro_rules! transaction {
     (|$sql:ident| $statements:expr) => {
         $crate::sql::Transaction::new(

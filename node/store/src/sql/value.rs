@@ -11,7 +11,8 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use tokio_postgres::types::private::BytesMut;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
-/// A statement parameter. In PostgreSQL it is converted to the column's type: a narrower number, or bytes for text.
+/// A statement parameter. In PostgreSQL it is converted to the column's type: a narrower number, or
+/// bytes for text.
 #[derive(Clone, Debug)]
 pub enum Value<'a> {
     Null,

@@ -5,7 +5,8 @@ use muster_actors::ports::store::StoreError;
 use super::postgres::lease::Lease;
 use super::{Decode, Failure, Sql, Value, collecting, for_rows, statement, value, visit_postgres};
 
-/// Statements with their rows. None may read what another writes, and no two rows may change the same stored row.
+/// Statements with their rows. None may read what another writes, and no two rows may change the
+/// same stored row.
 #[derive(Default)]
 pub struct Writes<'a> {
     statements: Vec<(&'static str, Vec<Vec<Value<'a>>>)>,
@@ -25,7 +26,8 @@ impl<'a> Writes<'a> {
         self.run_if(sql, None).await
     }
 
-    /// Like [`Self::run`]. The transaction fails with `Conflict` unless the condition holds, which may use the value as `?1`.
+    /// Like [`Self::run`]. The transaction fails with `Conflict` unless the condition holds, which
+    /// may use the value as `?1`.
     pub async fn run_if(
         &self,
         sql: &Sql<'_>,
@@ -34,6 +36,7 @@ impl<'a> Writes<'a> {
         if self.statements.is_empty() {
             return Ok(());
         }
+
         let Sql::Postgres(connection) = sql else {
             self.run_each(sql).await?;
             return match required {
@@ -47,6 +50,7 @@ impl<'a> Writes<'a> {
                 _ => Ok(()),
             };
         };
+
         let (with, mut values) = self.combined(connection).await?;
         let check = required.map_or("1".into(), |(condition, _)| {
             format!(
@@ -54,13 +58,15 @@ impl<'a> Writes<'a> {
                 statement::renumbered(&statement::for_postgres(condition), values.len())
             )
         });
+
         values.extend(required.map(|(_, value)| Value::from(value)));
         connection
             .defer(&format!("{with} SELECT {check}"), &value::borrowed(&values))
             .await
     }
 
-    /// Runs the writes together with a query for one row, without parameters. `None` if there is nothing to write.
+    /// Runs the writes together with a query for one row, without parameters. `None` if there is
+    /// nothing to write.
     pub async fn run_with<T: Send>(
         &self,
         sql: &Sql<'_>,
@@ -74,6 +80,7 @@ impl<'a> Writes<'a> {
             self.run_each(sql).await?;
             return sql.optional(query, &[], read).await;
         };
+
         let (with, values) = self.combined(connection).await?;
         let rows = connection
             .query(&format!("{with} {query}"), &value::borrowed(&values))
@@ -92,7 +99,8 @@ impl<'a> Writes<'a> {
 
     /// The statements as a `WITH` clause, and its values.
     async fn combined(&self, connection: &Lease) -> Result<(String, Vec<Value<'_>>), Failure> {
-        // One form for all, because each combination is a statement that the connection keeps prepared.
+        // One form for all, because each combination is a statement that the connection keeps
+        // prepared.
         let has_lists = self.statements.iter().any(|(_, rows)| rows.len() > 1);
         let mut parts = Vec::new();
         let mut values = Vec::new();
@@ -109,6 +117,7 @@ impl<'a> Writes<'a> {
             ));
             values.extend(own_values);
         }
+
         Ok((format!("WITH {}", parts.join(", ")), values))
     }
 }

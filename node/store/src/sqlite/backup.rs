@@ -1,9 +1,10 @@
-//! Backup and restore of the embedded store. A backup is one SQLite file, not an archive, so standard tools can open
-//! and check it and it is written only once. An extra table holds the figures database in pieces.
+//! Backup and restore of the embedded store. A backup is one SQLite file, not an archive, so
+//! standard tools can open and check it and it is written only once. An extra table holds the
+//! figures database in pieces.
 //!
-//! `VACUUM INTO` reads in one transaction, so the node keeps running and everything acknowledged before is included.
-//! SQLite's incremental backup restarts on every write by another process and would never finish beside a busy node.
-//! The file gets its name once it is complete and on disk.
+//! `VACUUM INTO` reads in one transaction, so the node keeps running and everything acknowledged
+//! before is included. SQLite's incremental backup restarts on every write by another process and
+//! would never finish beside a busy node. The file gets its name once it is complete and on disk.
 
 use std::fs::File;
 use std::io::{Error, Seek, SeekFrom, Write};
@@ -19,7 +20,8 @@ use super::folder::{self, COPIED, FIGURES, LOCK, STORE};
 use crate::migrations;
 use crate::sql::sqlite::sql_error;
 
-/// Tells the next node that starts to recover from a restore. `?1` is the time in milliseconds, as big-endian bytes.
+/// Tells the next node that starts to recover from a restore. `?1` is the time in milliseconds, as
+/// big-endian bytes.
 pub(crate) const MARK_RESTORED: &str = "INSERT INTO meta (key, value) VALUES ('restored_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
 
 /// The analytics database is stored in pieces of this size.
@@ -33,8 +35,8 @@ fn refused(problem: String) -> StoreError {
     StoreError::Unavailable(problem)
 }
 
-/// The error's message without the "unavailable" prefix, which suits a node's store but not a file named by the
-/// operator.
+/// The error's message without the "unavailable" prefix, which suits a node's store but not a file
+/// named by the operator.
 pub fn problem(error: StoreError) -> String {
     match error {
         StoreError::Unavailable(problem) => problem,
@@ -54,8 +56,8 @@ pub(crate) fn is_full(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.len() > 0)
 }
 
-/// Backs up a folder's store to a file. Fails if there is no store, the file exists and `replace` is not set, or it
-/// cannot be written completely.
+/// Backs up a folder's store to a file. Fails if there is no store, the file exists and `replace`
+/// is not set, or it cannot be written completely.
 pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     let store = folder.join(STORE);
     if !is_full(&store) {
@@ -64,6 +66,7 @@ pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
             folder.display()
         )));
     }
+
     let is_in_store = [STORE, FIGURES]
         .iter()
         .any(|name| same_file(&folder.join(name), file));
@@ -78,6 +81,7 @@ pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
             file.display()
         )));
     }
+
     let partial = Partial::of(file)?;
     copy(&store, &partial.path)?;
     if is_full(&folder.join(FIGURES)) {
@@ -85,6 +89,7 @@ pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
         copy(&folder.join(FIGURES), &figures.path)?;
         take_in(&partial.path, &figures.path)?;
     }
+
     check(&partial.path)?;
     partial.become_whole(file)
 }
@@ -97,8 +102,8 @@ fn same_file(one: &Path, other: &Path) -> bool {
 pub(crate) struct Partial {
     pub path: PathBuf,
     file: File,
-    /// Prevents two processes from writing the same file. It is a file of its own, because on NFS and macOS a lock on
-    /// the database would also shut out SQLite.
+    /// Prevents two processes from writing the same file. It is a file of its own, because on NFS
+    /// and macOS a lock on the database would also shut out SQLite.
     _lock: File,
 }
 
@@ -116,6 +121,7 @@ impl Partial {
                 path.display()
             )));
         }
+
         let file = private_files::open(&path).map_err(failed("write", &path))?;
         // Discard anything left by a killed process.
         file.set_len(0).map_err(failed("write", &path))?;
@@ -173,6 +179,7 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
             "CREATE TABLE backup_figures (piece INTEGER PRIMARY KEY, bytes BLOB NOT NULL) STRICT",
         )
         .map_err(sql_error)?;
+
     let mut from = File::open(file).map_err(failed("read", file))?;
     for number in 0_i64.. {
         let mut piece = Vec::with_capacity(PIECE_BYTES);
@@ -181,6 +188,7 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
         if piece.is_empty() {
             break;
         }
+
         transaction
             .execute(
                 "INSERT INTO backup_figures (piece, bytes) VALUES (?1, ?2)",
@@ -188,6 +196,7 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
             )
             .map_err(sql_error)?;
     }
+
     transaction.commit().map_err(sql_error)
 }
 
@@ -216,18 +225,20 @@ fn check(path: &Path) -> StoreResult<()> {
     }
 }
 
-/// Restores a backup into a folder. Fails if the backup is incomplete or too new, or if the folder is in use, is not
-/// writable, or holds a store and `replace` is not set.
+/// Restores a backup into a folder. Fails if the backup is incomplete or too new, or if the folder
+/// is in use, is not writable, or holds a store and `replace` is not set.
 pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> StoreResult<()> {
     if !file.exists() {
         return Err(refused(format!("there is no file {}", file.display())));
     }
+
     if !is_full(file) {
         return Err(refused(format!(
             "{} is not a backup: the file is empty",
             file.display()
         )));
     }
+
     let _lock = folder::lock(folder)?;
     let store = folder.join(STORE);
     let figures = folder.join(FIGURES);
@@ -237,6 +248,7 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
             folder.display()
         )));
     }
+
     let partial = Partial::of(&store)?;
     let mut from = File::open(file).map_err(failed("read", file))?;
     std::io::copy(&mut from, &mut &partial.file).map_err(failed("copy", file))?;
@@ -247,12 +259,14 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
             problem(error)
         ))
     };
+
     check(&partial.path).map_err(not_ours)?;
     let connection = scratch(&partial.path)?;
     migrations::check(&connection).map_err(not_ours)?;
     connection
         .execute(MARK_RESTORED, params![now.unix_ms().to_be_bytes().to_vec()])
         .map_err(sql_error)?;
+
     let with_figures = Partial::of(&figures)?;
     take_out(&connection, &with_figures)?;
     connection.close().map_err(|(_, error)| sql_error(error))?;
@@ -263,15 +277,18 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
 pub(crate) fn install(folder: &Path, partial: Partial, with_figures: Partial) -> StoreResult<()> {
     let store = folder.join(STORE);
     let figures = folder.join(FIGURES);
+
     // This creates missing files, so it waits until the restored data is ready.
     folder::protect(folder, true)?;
     for old in [&store, &figures] {
         settle(old)?;
     }
+
     for made in [&with_figures.path, &partial.path, &folder.join(LOCK)] {
         private_files::give_to_owner_of_folder(made)
             .map_err(failed("change the owner of", made))?;
     }
+
     // The mark was about the store that is replaced.
     let _was_there = std::fs::remove_file(folder.join(COPIED));
     with_figures.become_whole(&figures)?;
@@ -288,6 +305,7 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
         // A manual copy of the store has no analytics table.
         return Ok(());
     }
+
     let mut file = &figures.file;
     file.seek(SeekFrom::Start(0))
         .map_err(failed("write", &figures.path))?;
@@ -295,18 +313,21 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
         .prepare("SELECT bytes FROM backup_figures ORDER BY piece")
         .map_err(sql_error)?;
     let mut pieces = pieces.query([]).map_err(sql_error)?;
+
     while let Some(piece) = pieces.next().map_err(sql_error)? {
         let bytes: Vec<u8> = piece.get(0).map_err(sql_error)?;
         file.write_all(&bytes)
             .map_err(failed("write", &figures.path))?;
     }
+
     drop(pieces);
     backup
         .execute_batch("DROP TABLE backup_figures")
         .map_err(sql_error)
 }
 
-/// Makes the old database a single file with a WAL checkpoint, so that it can be replaced atomically.
+/// Makes the old database a single file with a WAL checkpoint, so that it can be replaced
+/// atomically.
 fn settle(path: &Path) -> StoreResult<()> {
     if is_full(path) {
         // Corruption is only logged: it may be the reason for the restore.
@@ -316,12 +337,14 @@ fn settle(path: &Path) -> StoreResult<()> {
             tracing::warn!(path = %path.display(), %error, "the store being replaced is damaged; continuing to restore the backup");
         }
     }
+
     for end in ["-wal", "-shm", "-journal"] {
         let left = beside(path, end);
         if left.exists() {
             std::fs::remove_file(&left).map_err(failed("remove", &left))?;
         }
     }
+
     Ok(())
 }
 
@@ -365,6 +388,7 @@ mod tests {
             chunks: 7,
             ..Figures::default()
         };
+
         let entry = Entry {
             agent: client.id,
             minute: at(0),
@@ -372,6 +396,7 @@ mod tests {
             figures: counted,
         };
         figures.add_figures(vec![entry]).await.unwrap();
+
         let stop = Arc::new(AtomicBool::new(false));
         let mut producers = Vec::new();
         for n in 1..=4_u8 {
@@ -393,6 +418,7 @@ mod tests {
             });
             producers.push((order.id, acknowledged, producing));
         }
+
         for round in 0..3 {
             tokio::time::sleep(Duration::from_millis(200)).await;
             let before: Vec<u64> = producers
@@ -400,12 +426,14 @@ mod tests {
                 .map(|(_, last, _)| last.load(Ordering::SeqCst))
                 .collect();
             assert!(before.iter().all(|last| *last > 0));
+
             let from = folder.clone();
             let to = file.clone();
             tokio::task::spawn_blocking(move || back_up(&from, &to, round > 0))
                 .await
                 .unwrap()
                 .unwrap();
+
             restore(&other, &file, round > 0, Timestamp::default()).unwrap();
             let copy = SqlStore::embedded(&other, &Limits::default()).unwrap();
             for ((id, ..), before) in producers.iter().zip(before) {
@@ -418,17 +446,20 @@ mod tests {
                     "{} of {before}",
                     chunks.len()
                 );
+
                 assert!(
                     chunks
                         .iter()
                         .zip(1..)
                         .all(|(found, seq)| *found == chunk(seq))
                 );
+
                 // The stream continues in the copy at the seq that it had reached.
                 let head = copy.claim_stream(*id, 0, 0).await.unwrap();
                 let next = append_of(*id, head.epoch, vec![chunk(head.last_seq + 1)]);
                 append(&copy, next).await.unwrap();
             }
+
             copy.create_user(user(1)).await.unwrap();
             copy.close().await;
             let copied = SqlFigures::embedded(&other).unwrap();
@@ -443,10 +474,12 @@ mod tests {
             );
             copied.close_figures().await;
         }
+
         stop.store(true, Ordering::SeqCst);
         for (_, _, producing) in producers {
             producing.await.unwrap();
         }
+
         let names = |path: &Path| {
             let entries = std::fs::read_dir(path)
                 .unwrap()
@@ -481,6 +514,7 @@ mod tests {
         store.close().await;
         drop(store);
         assert!(said(restore(&folder, &file, false, Timestamp::default())).contains("--overwrite"));
+
         let torn = place.path().join("torn.db");
         let bytes = std::fs::read(&file).unwrap();
         std::fs::write(&torn, &bytes[..bytes.len() / 2]).unwrap();
@@ -489,6 +523,7 @@ mod tests {
             .unwrap()
             .execute_batch("CREATE TABLE x (y)")
             .unwrap();
+
         let text = place.path().join("text");
         std::fs::write(&text, "no database").unwrap();
         let new = place.path().join("new");
@@ -504,6 +539,7 @@ mod tests {
             );
             assert!(!new.join(STORE).exists(), "a store that nobody has made");
         }
+
         let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
         assert!(
             store.user(user(2).id).await.is_ok(),
@@ -512,6 +548,7 @@ mod tests {
         store.close().await;
         drop(store);
         restore(&folder, &file, true, Timestamp::default()).unwrap();
+
         let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
         assert!(store.user(user(1).id).await.is_ok() && store.user(user(2).id).await.is_err());
         store.close().await;

@@ -17,8 +17,8 @@ pub const COPIED: &str = "copied";
 /// Suffixes of a database and its sidecar files, which inherit its mode at creation.
 const FILE_SUFFIXES: &[&str] = &["", "-wal", "-shm", "-journal"];
 
-/// Creates the folder if needed and locks it, because two processes would keep fencing each other. Fails if it is not
-/// writable or is already locked.
+/// Creates the folder if needed and locks it, because two processes would keep fencing each other.
+/// Fails if it is not writable or is already locked.
 pub fn lock(folder: &Path) -> StoreResult<File> {
     let failed = |what: &str, error: std::io::Error| {
         StoreError::Unavailable(format!("{what} {}: {error}", folder.display()))
@@ -47,12 +47,13 @@ pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
     Ok(Some(lock))
 }
 
-/// Refuses to create a store under an empty name (often an unset variable) or one with an unexpanded `~` or variable.
-/// An existing store opens under any name.
+/// Refuses to create a store under an empty name (often an unset variable) or one with an
+/// unexpanded `~` or variable. An existing store opens under any name.
 pub fn check_name(folder: &Path) -> StoreResult<()> {
     if folder.join(STORE).exists() {
         return Ok(());
     }
+
     let name = folder.to_string_lossy();
     let refused = |what: &str| Err(StoreError::Unavailable(format!("store.data_dir {what}")));
     if name.is_empty() {
@@ -82,6 +83,7 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
             tracing::warn!(folder = %folder.display(), %error, "cannot check the permissions of the store's folder")
         }
     }
+
     for name in [LOCK, STORE, FIGURES] {
         let path = folder.join(name);
         database(&path)?;
@@ -97,6 +99,7 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
             tracing::warn!(%error, "the store is readable by other users");
         }
     }
+
     protect_copies(folder);
     Ok(())
 }
@@ -109,7 +112,8 @@ pub fn database(path: &Path) -> StoreResult<()> {
     })
 }
 
-/// A database and its sidecar files. Symlinks are resolved, because SQLite names sidecars after the real file.
+/// A database and its sidecar files. Symlinks are resolved, because SQLite names sidecars after the
+/// real file.
 fn beside(path: &Path) -> Vec<PathBuf> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let with = |end: &&str| {
@@ -181,6 +185,7 @@ mod tests {
                     "{round}: {name} is not in {found:?}"
                 );
             }
+
             assert!(
                 found.values().all(|mode| *mode == 0o600),
                 "{round}: {found:?}"
@@ -190,9 +195,11 @@ mod tests {
                 0o700,
                 "{round}"
             );
+
             // The store's writer would otherwise delete files while they are listed.
             store.close().await;
             drop(store);
+
             // Leave the files as an older node did.
             std::fs::copy(folder.join("muster.db"), folder.join("muster.db.bak")).unwrap();
             for name in modes(&folder).keys() {

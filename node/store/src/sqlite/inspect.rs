@@ -1,4 +1,5 @@
-//! Read-only check of the embedded store, for `muster doctor`. It takes no lock, so a node may be running.
+//! Read-only check of the embedded store, for `muster doctor`. It takes no lock, so a node may be
+//! running.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +14,8 @@ use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Sql, ready};
 use crate::verify::verify;
 
-/// Checks that this program can open a database file and, with `read_pages`, that its pages are intact.
+/// Checks that this program can open a database file and, with `read_pages`, that its pages are
+/// intact.
 ///
 /// # Errors
 /// It is unreadable, damaged, not a store, or newer than this program.
@@ -23,6 +25,7 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
     if !read_pages {
         return Ok(());
     }
+
     let found: String = connection
         .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
         .map_err(sql_error)?;
@@ -55,6 +58,7 @@ pub(crate) fn open_untouched(file: &Path) -> StoreResult<Connection> {
         .canonicalize()
         .map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let name = file.to_string_lossy();
+
     // Without these options even a read-only connection creates or rewrites the sidecar files.
     let has = |suffix| {
         Path::new(&format!("{name}{suffix}"))
@@ -67,6 +71,7 @@ pub(crate) fn open_untouched(file: &Path) -> StoreResult<Connection> {
         (false, true) => "mode=ro",
         (false, false) => "immutable=1",
     };
+
     let escaped = name
         .replace('%', "%25")
         .replace('?', "%3f")

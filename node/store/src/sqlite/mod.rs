@@ -1,5 +1,5 @@
-//! The embedded store: SQLite with a write-ahead log, `synchronous=FULL`, one writer with group commit, and a few
-//! readers.
+//! The embedded store: SQLite with a write-ahead log, `synchronous=FULL`, one writer with group
+//! commit, and a few readers.
 
 pub mod backup;
 pub mod folder;
@@ -44,23 +44,24 @@ pub struct Database {
     pub(crate) was_finalized: bool,
     /// Whether a reader has kept the write-ahead log from being emptied.
     is_log_due: AtomicBool,
-    /// Held as long as the store is open: two processes on one folder would keep fencing each other off.
+    /// Held as long as the store is open: two processes on one folder would keep fencing each other
+    /// off.
     _lock: File,
 }
 
 pub(crate) const READERS: usize = 6;
 const BUSY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-/// Pages of 4 KiB that the write-ahead log gathers before they are copied into the database. Every write waits for
-/// that copy.
+/// Pages of 4 KiB that the write-ahead log gathers before they are copied into the database. Every
+/// write waits for that copy.
 const WAL_PAGES: i64 = 2_048;
 
 impl Database {
-    /// Opens the database in a folder, creating both if need be; `allow_readable` leaves files as they are that others may
-    /// read, if that cannot be changed.
+    /// Opens the database in a folder, creating both if need be; `allow_readable` leaves files as
+    /// they are that others may read, if that cannot be changed.
     ///
     /// # Errors
-    /// The folder cannot be written, is in use by another process, or holds a newer database; others may read its
-    /// files.
+    /// The folder cannot be written, is in use by another process, or holds a newer database;
+    /// others may read its files.
     pub fn open(
         folder: &Path,
         limits: &Limits,
@@ -78,21 +79,28 @@ impl Database {
                 mark.display()
             );
         }
+
         let path = folder.join(folder::STORE);
         let connection = Connection::open(&path).map_err(sql_error)?;
         vacuum::configure(&connection)?;
         connection
             .pragma_update(None, "journal_mode", "WAL")
             .map_err(sql_error)?;
-        // Sync every commit before acknowledging it, to survive a machine failure as well as a process crash.
+
+        // Sync every commit before acknowledging it, to survive a machine failure as well as a
+        // process crash.
         connection
             .pragma_update(None, "synchronous", "FULL")
             .map_err(sql_error)?;
-        // Concurrent streams dirty the same pages repeatedly, so rarer WAL checkpoints copy fewer pages.
+
+        // Concurrent streams dirty the same pages repeatedly, so rarer WAL checkpoints copy fewer
+        // pages.
         connection
             .pragma_update(None, "wal_autocheckpoint", WAL_PAGES)
             .map_err(sql_error)?;
-        // Without a limit, the log's file would keep the size of the largest transaction, such as a migration.
+
+        // Without a limit, the log's file would keep the size of the largest transaction, such as a
+        // migration.
         connection
             .pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096)
             .map_err(sql_error)?;
@@ -100,6 +108,7 @@ impl Database {
             .pragma_update(None, "foreign_keys", true)
             .map_err(sql_error)?;
         configure(&connection)?;
+
         let mut connection = Embedded::new(connection);
         migrations::without_table_checks(&mut connection, migrations::sqlite)?;
         let was_finalized = ready(rollback::admit_node(&Sql::Sqlite(&connection)))?;
@@ -111,7 +120,9 @@ impl Database {
                  indexes, stop the node and run `muster store index`"
             );
         }
-        // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may sort a whole table.
+
+        // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may
+        // sort a whole table.
         connection
             .lock()
             .pragma_update(None, "temp_store", "MEMORY")
@@ -122,6 +133,7 @@ impl Database {
             limits.store_journal_bytes_max,
             begin_tasks,
         )?;
+
         let memtable = journal.memtable();
         let writer = Writer::start(connection, journal, limits).map_err(|error| {
             StoreError::Unavailable(format!("cannot start the writer's thread: {error}"))
@@ -146,8 +158,8 @@ impl Database {
         self.writer.submit(Write::Append { append, done }).await;
     }
 
-    /// Runs a write and returns its result once it is durable. All chunks of the `settled` tasks are first moved to the
-    /// table.
+    /// Runs a write and returns its result once it is durable. All chunks of the `settled` tasks
+    /// are first moved to the table.
     pub(crate) fn write(&self, settled: Vec<TaskId>, statements: Statements) -> Execution<'_> {
         Box::pin(async move {
             let (reply, answer) = Reply::channel();
@@ -169,7 +181,8 @@ impl Database {
         Box::pin(self.readers.read(statements))
     }
 
-    /// Returns once the chunk journal holds nothing from before, nor the write-ahead log unless a reader still needs it.
+    /// Returns once the chunk journal holds nothing from before, nor the write-ahead log unless a
+    /// reader still needs it.
     pub(crate) async fn clear_journals(&self) -> StoreResult<()> {
         let (reply, answer) = Reply::channel();
         self.writer.submit(Write::ClearJournals(reply)).await;
@@ -190,6 +203,7 @@ impl Database {
         } else if self.is_log_due.load(Ordering::Relaxed) {
             self.clear_journals().await?;
         }
+
         Ok(has_room)
     }
 
@@ -261,6 +275,7 @@ impl FiguresDatabase {
             .pragma_update(None, "synchronous", "NORMAL")
             .map_err(sql_error)?;
         configure(&connection)?;
+
         let mut connection = Embedded::new(connection);
         migrations::without_table_checks(&mut connection, migrations::figures)?;
         let readers = Arc::new(Readers::open(&path, FIGURE_READERS)?);
@@ -325,15 +340,18 @@ impl FiguresDatabase {
 /// Settings of every connection.
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(256);
-    // Without this, SQLite plans with the values of parameters, and compiles such a statement again for every call.
+    // Without this, SQLite plans with the values of parameters, and compiles such a statement again
+    // for every call.
     connection
         .set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)
         .map_err(sql_error)?;
     connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
+
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.
     connection
         .pragma_update(None, "fullfsync", true)
         .map_err(sql_error)?;
+
     // Allows binding a list as one parameter.
     rusqlite::vtab::array::load_module(connection).map_err(sql_error)?;
     connection

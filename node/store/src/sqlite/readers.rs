@@ -24,12 +24,14 @@ impl Readers {
         let open = || -> StoreResult<Embedded> {
             let connection = Connection::open_with_flags(path, flags).map_err(sql_error)?;
             configure(&connection)?;
-            // SQLite opens its files on the first read. Force that now, so that it fails at startup and not under load.
+            // SQLite opens its files on the first read. Force that now, so that it fails at startup
+            // and not under load.
             connection
                 .query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
                 .map_err(sql_error)?;
             Ok(Embedded::new(connection))
         };
+
         let idle = (0..count)
             .map(|_| open())
             .collect::<StoreResult<Vec<_>>>()?;
@@ -51,6 +53,7 @@ impl Readers {
             connection: Some(connection),
             _permit: permit,
         };
+
         let read = tokio::task::spawn_blocking(move || {
             statements.run_embedded(lease.connection.as_ref().ok_or_else(closed)?)
         });
@@ -64,8 +67,8 @@ impl Readers {
     }
 }
 
-/// Returns the connection however the read ends, and then the permit (the last field). The caller may be cancelled long
-/// before the read finishes.
+/// Returns the connection however the read ends, and then the permit (the last field). The caller
+/// may be cancelled long before the read finishes.
 struct Lease {
     pool: Arc<Readers>,
     connection: Option<Embedded>,

@@ -57,6 +57,7 @@ pub fn store_chunks(
     let Some(first) = chunks.first() else {
         return Ok(());
     };
+
     let sql = Sql::Sqlite(database);
     let mut packed = Packed::default();
     let packed_bytes = packed.add(task, chunks);
@@ -69,6 +70,7 @@ pub fn store_chunks(
     if moved == 1 {
         return Ok(());
     }
+
     Err(StoreError::Unavailable(
         "the new chunks were not stored, because their sequence numbers do not continue from the last \
          stored chunk"
@@ -82,6 +84,7 @@ pub fn has_any_key(database: &Embedded, task: TaskId, keys: &[&str]) -> StoreRes
     let mut in_row = c
         .prepare_cached("SELECT 1 FROM chunks WHERE task = ?1 AND key = ?2")
         .map_err(sql_error)?;
+
     for key in keys {
         if in_row
             .exists(params![task.as_bytes(), key])
@@ -90,5 +93,6 @@ pub fn has_any_key(database: &Embedded, task: TaskId, keys: &[&str]) -> StoreRes
             return Ok(true);
         }
     }
+
     Ok(!ready(segments::seqs_of_keys(&Sql::Sqlite(database), task, keys))?.is_empty())
 }

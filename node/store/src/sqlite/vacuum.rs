@@ -28,7 +28,8 @@ pub fn configure(connection: &Connection) -> StoreResult<()> {
         .map_err(sql_error)
 }
 
-/// Rewrites a file from an older release, which cannot shrink as it is. The store works without that.
+/// Rewrites a file from an older release, which cannot shrink as it is. The store works without
+/// that.
 pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
     if connection
         .pragma_query_value(None, "auto_vacuum", |row| row.get::<_, i64>(0))
@@ -37,6 +38,7 @@ pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
     {
         return Ok(());
     }
+
     tracing::info!("rewriting the store once, so that it can release unused disk space");
     // A container may have no other writable folder.
     let converted = connection
@@ -46,6 +48,7 @@ pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
         tracing::warn!(%error, "the store cannot release unused disk space yet, because SQLite's `VACUUM` failed. Check that \
             the disk has free space. The node will try again at its next start");
     }
+
     connection
         .pragma_update(None, "temp_store_directory", "")
         .map_err(sql_error)?;
@@ -68,7 +71,8 @@ pub async fn step(sql: &Sql<'_>) -> Result<(), Failure> {
         .map(drop)
 }
 
-/// Empties the write-ahead log into the database. Returns `false` if a long reader, such as a backup, prevents it.
+/// Empties the write-ahead log into the database. Returns `false` if a long reader, such as a
+/// backup, prevents it.
 pub fn truncate_log(connection: &Connection) -> StoreResult<bool> {
     connection
         .busy_timeout(READERS_TIMEOUT)

@@ -1,8 +1,8 @@
-//! The single writer thread. It runs queued writes in one transaction and replies once that is durable. Sharing one
-//! fsync among many writes makes acknowledging after fsync affordable.
+//! The single writer thread. It runs queued writes in one transaction and replies once that is
+//! durable. Sharing one fsync among many writes makes acknowledging after fsync affordable.
 //!
-//! Chunks go through the [`Journal`]. Every other write has its own savepoint, so its failure does not affect the rest
-//! of the batch.
+//! Chunks go through the [`Journal`]. Every other write has its own savepoint, so its failure does
+//! not affect the rest of the batch.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,10 +38,12 @@ pub enum Write {
     Rows {
         /// Tasks whose chunks must all be moved to the table first.
         settled: Vec<TaskId>,
-        /// Applies the write and returns the reply to send after the commit. An error rolls it back.
+        /// Applies the write and returns the reply to send after the commit. An error rolls it
+        /// back.
         run: Run,
     },
-    /// Compacts the journal, and then empties the write-ahead log. Replies whether its readers allowed that.
+    /// Compacts the journal, and then empties the write-ahead log. Replies whether its readers
+    /// allowed that.
     ClearJournals(Reply<bool, StoreError>),
 }
 
@@ -59,8 +61,8 @@ impl Write {
 const LARGE_APPENDS_BYTES: usize = 256 * 1024;
 const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
 
-/// Says which writes join a batch. Every write waits for the transaction under way and for its own, so a flood of chunks
-/// must neither make these long nor keep other writes out of them.
+/// Says which writes join a batch. Every write waits for the transaction under way and for its own,
+/// so a flood of chunks must neither make these long nor keep other writes out of them.
 fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
     let mut bytes = 0;
     let mut deferred = HashSet::new();
@@ -77,6 +79,7 @@ fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
             deferred.insert(append.task);
             return false;
         }
+
         bytes += size.unwrap_or(0);
         true
     }
@@ -120,6 +123,7 @@ impl Writer {
             is_in_doubt: false,
             clearings: Vec::new(),
         };
+
         let thread = std::thread::Builder::new()
             .name("store-writer".into())
             .spawn(move || {
@@ -134,6 +138,7 @@ impl Writer {
                     Err(error) => drop(ready.send(Err(error))),
                 }
             })?;
+
         started.recv().map_err(std::io::Error::other)??;
         Ok(Self {
             queue,
@@ -141,7 +146,8 @@ impl Writer {
         })
     }
 
-    /// Queues a write, waiting for capacity. If the writer is closed, the write's caller gets an error.
+    /// Queues a write, waiting for capacity. If the writer is closed, the write's caller gets an
+    /// error.
     pub async fn submit(&self, write: Write) {
         self.queue.submit(write.weight(), write).await;
     }
@@ -178,6 +184,7 @@ impl Work {
             let _timers = timer.enter();
             tokio::time::interval(COMPACT_EVERY)
         };
+
         // Whether to continue a compaction even when there are no writes.
         let mut compacts_alone = false;
         loop {
@@ -200,6 +207,7 @@ impl Work {
                     }
                 }
             }
+
             let batch = timer.block_on(batches.next(bounding_large_appends()));
             // A failed compaction is retried when next due, not immediately.
             compacts_alone &= self.commit(batch);
@@ -208,6 +216,7 @@ impl Work {
             compacts_alone |= is_clearing;
             self.journal.begin_compaction(is_clearing);
         }
+
         self.end();
     }
 
@@ -232,6 +241,7 @@ impl Work {
                 break;
             }
         }
+
         if let Err(error) = self
             .connection
             .lock()
@@ -241,7 +251,8 @@ impl Work {
         }
     }
 
-    /// Runs one transaction and sends its replies. With an empty batch it only advances the current compaction.
+    /// Runs one transaction and sends its replies. With an empty batch it only advances the current
+    /// compaction.
     fn commit(&mut self, batch: Vec<Write>) -> bool {
         let mut answers = Vec::with_capacity(batch.len());
         // A panic outside a write's savepoint fails the whole transaction.
@@ -257,6 +268,7 @@ impl Work {
                 .drain(..)
                 .for_each(|(_, reply)| reply.send(Err(error.clone())));
         }
+
         for answer in answers {
             // A panicking callback must not affect the other callbacks or the writer.
             let told = catch_unwind(AssertUnwindSafe(|| answer.give(committed.as_ref().err())));
@@ -264,6 +276,7 @@ impl Work {
                 tracing::error!("internal error: a callback panicked after a write to the store");
             }
         }
+
         committed.is_ok()
     }
 
@@ -275,6 +288,7 @@ impl Work {
             journal.reload(connection)?;
             self.is_in_doubt = false;
         }
+
         execute(connection, "BEGIN IMMEDIATE")?;
         let appended = batch.iter().map(|write| write.weight().bytes).sum();
         journal.compact(
@@ -285,6 +299,7 @@ impl Work {
                 appended
             },
         )?;
+
         for write in batch {
             match write {
                 Write::Append { append, done } => {
@@ -294,7 +309,8 @@ impl Work {
                         .err()
                         .filter(|error| matches!(error, StoreError::Unavailable(_)));
                     answers.push(Pending::Append(done, result));
-                    // A database failure, unlike a rejection, leaves the transaction in an unknown state.
+                    // A database failure, unlike a rejection, leaves the transaction in an unknown
+                    // state.
                     if let Some(error) = failed {
                         return Err(error);
                     }
@@ -308,6 +324,7 @@ impl Work {
                 }
             }
         }
+
         journal.write(database)?;
         execute(connection, "COMMIT")?;
         journal.committed();
@@ -319,7 +336,8 @@ impl Work {
 fn changed_rows(database: &Embedded, run: Run) -> StoreResult<Option<Answer>> {
     let connection = &*database.lock();
     execute(connection, "SAVEPOINT write")?;
-    // A write that panics is rolled back, and its caller sees the dropped reply channel. The batch continues.
+    // A write that panics is rolled back, and its caller sees the dropped reply channel. The batch
+    // continues.
     let ran = catch_unwind(AssertUnwindSafe(|| run(database))).ok();
     if !ran.as_ref().is_some_and(|(result, _)| result.is_ok()) {
         execute(connection, "ROLLBACK TO write")?;
@@ -351,6 +369,7 @@ mod tests {
             urgency: Urgency::Urgent,
             now: Timestamp::default(),
         };
+
         Write::Append {
             append,
             done: Reply::channel().0,

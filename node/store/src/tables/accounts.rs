@@ -81,8 +81,8 @@ pub const fn owner_columns(owner: Owner) -> (Option<AgentId>, Option<UserId>) {
     }
 }
 
-/// Locks the issuing credential, so that a concurrent revocation cannot miss what this transaction creates. Not found
-/// if it is no longer live.
+/// Locks the issuing credential, so that a concurrent revocation cannot miss what this transaction
+/// creates. Not found if it is no longer live.
 pub async fn lock_issuer(sql: &Sql<'_>, maker: Option<CredentialId>) -> Result<(), Failure> {
     let Some(maker) = maker else { return Ok(()) };
     let live = "SELECT 1 FROM credentials WHERE id = ?1 AND revoked_at IS NULL FOR SHARE";
@@ -105,6 +105,7 @@ pub async fn insert_credential(
         "INSERT INTO credentials ({columns}) VALUES ({})",
         marks(&columns)
     );
+
     let values = values![
         credential.id,
         credential.kind.as_str(),
@@ -153,6 +154,7 @@ pub async fn create_credential(
     let (agent, user) = owner_columns(credential.owner);
     let is_session = credential.kind == CredentialKind::Session;
     let now = credential.created_at;
+
     // Written exactly as in the index, so that ended credentials are not visited.
     const LIVE: &str = "credentials INDEXED BY credentials_live WHERE revoked_at IS NULL
         AND coalesce(expires_at, 9223372036854775807) > ?1 AND coalesce(agent, user_id) = ?2";
@@ -168,6 +170,7 @@ pub async fn create_credential(
         if !is_session {
             return Err(StoreError::LimitReached.into());
         }
+
         let over = live - live_max as u64 + 1;
         let revoke = format!(
             "UPDATE credentials SET revoked_at = ?1 WHERE id IN (SELECT id FROM {LIVE} AND kind = 'session' ORDER BY id LIMIT ?3)
@@ -177,6 +180,7 @@ pub async fn create_credential(
             .many(&revoke, &values![now, owner, over], |row| row.take())
             .await?;
     }
+
     insert_credential(sql, credential, hash).await?;
     Ok(revoked)
 }
@@ -194,6 +198,7 @@ pub async fn purge_credentials(
     let keys = "DELETE FROM app_keys WHERE id IN (
         SELECT id FROM app_keys WHERE revoked_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(keys, &values![ended_before, rows_max]).await?;
+
     let credentials = "DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
         WHERE revoked_at < ?1 OR expires_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     sql.execute(credentials, &values![ended_before, rows_max])
@@ -221,6 +226,7 @@ pub async fn caller_by_hash(
             .transpose()?;
         Ok((credential, agent))
     };
+
     let (credential, agent) = sql
         .many_with(&query, &values![hash.as_bytes()], read)
         .await?
@@ -257,6 +263,7 @@ pub async fn credentials_ended_since(
         ORDER BY revoked_at, id LIMIT ?3",
         users::SUSPENDED_CREDENTIALS
     );
+
     let after = after.map_or([0; 16], |after| *after.as_bytes());
     sql.many(&list, &values![since, after, limit], |row| {
         Ok((row.take()?, row.take()?))
@@ -264,8 +271,8 @@ pub async fn credentials_ended_since(
     .await
 }
 
-/// Revokes a credential with its sessions and the keys it issued, and deletes their webhooks. What a user's token
-/// issued is revoked only if `derived` is set.
+/// Revokes a credential with its sessions and the keys it issued, and deletes their webhooks. What
+/// a user's token issued is revoked only if `derived` is set.
 pub async fn revoke_credential(
     sql: &Sql<'_>,
     owner: Owner,
@@ -282,8 +289,9 @@ pub async fn revoke_credential(
         .await?;
     let takes_along = derived || kind != CredentialKind::UserToken;
     let mut revoked = vec![id];
-    // One generation at a time, each with a fresh snapshot, so that concurrent issuers are waited for and their new
-    // credentials are seen.
+
+    // One generation at a time, each with a fresh snapshot, so that concurrent issuers are waited
+    // for and their new credentials are seen.
     let mut generation = vec![id];
     while !generation.is_empty() {
         let makers = Value::ids(generation.iter().copied());
@@ -292,9 +300,11 @@ pub async fn revoke_credential(
             std::slice::from_ref(&makers),
         )
         .await?;
+
         if !takes_along {
             break;
         }
+
         let next =
             "UPDATE credentials SET revoked_at = ?1 WHERE (parent = ANY(?2) OR made_by = ANY(?2))
             AND revoked_at IS NULL RETURNING id";
@@ -303,6 +313,7 @@ pub async fn revoke_credential(
             .await?;
         revoked.extend(&generation);
     }
+
     if derived {
         revoked.extend(apps::revoke_keys_made_by(sql, id, now).await?);
     }
@@ -328,7 +339,8 @@ pub async fn rotate_credential(
     new: Credential,
     hash: SecretHash,
 ) -> Result<(Credential, Vec<CredentialId>), Failure> {
-    // Lock the issuer first: a concurrent rotation of the issuer would otherwise miss the successor.
+    // Lock the issuer first: a concurrent rotation of the issuer would otherwise miss the
+    // successor.
     let mut made_by = maker_of(sql, old).await?;
     let mut held = None;
     while made_by != held {
@@ -340,10 +352,12 @@ pub async fn rotate_credential(
         held = made_by;
         made_by = maker_of(sql, old).await?;
     }
+
     let live = "SELECT 1 FROM credentials WHERE id = ?1 AND revoked_at IS NULL FOR NO KEY UPDATE";
     if !sql.exists(live, &values![old]).await? {
         return Err(StoreError::NotFound.into());
     }
+
     let new = Credential { made_by, ..new };
     insert_credential(sql, &new, hash).await?;
     for hand_on in [
@@ -353,6 +367,7 @@ pub async fn rotate_credential(
     ] {
         sql.execute(hand_on, &values![new.id, old]).await?;
     }
+
     let revoked = revoke_credential(sql, new.owner, old, new.created_at, false).await?;
     Ok((new, revoked))
 }

@@ -95,6 +95,7 @@ pub async fn create_agent(
             return Err(StoreError::LimitReached.into());
         }
     }
+
     let columns = format!("{}, reputation", columns("tasks_completed, tasks_failed"));
     let insert = format!(
         "INSERT INTO agents ({columns}) VALUES ({})",
@@ -168,6 +169,7 @@ pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
     if did.contains('\0') {
         return Err(StoreError::NotFound.into());
     }
+
     sql.one(
         &format!(
             "SELECT {} FROM agents WHERE did = ?1 AND id <> ?2",
@@ -191,6 +193,7 @@ pub async fn agents_of(
             &values![user],
         )
         .await?;
+
     let list = format!(
         "SELECT {} FROM agents WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3",
         *COLUMNS
@@ -243,6 +246,7 @@ pub async fn claim_agent(
     if before.owner.is_some_and(|owner| owner != user) {
         return Err(StoreError::AlreadyExists.into());
     }
+
     let claim =
         "UPDATE agents SET owner = ?1, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
     sql.execute(claim, &values![user, now, id]).await?;
@@ -252,6 +256,7 @@ pub async fn claim_agent(
     ] {
         sql.execute(take, &values![user, id]).await?;
     }
+
     agent(sql, id).await
 }
 
@@ -278,9 +283,11 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
         Json::of(&new.handlers),
         new.own_base_price,
     ];
+
     if sql.execute(update, &values).await? == 0 {
         return Err(StoreError::Conflict.into());
     }
+
     if read.capabilities != new.capabilities {
         sql.execute(
             "DELETE FROM agent_capabilities WHERE agent = ?1",
@@ -290,6 +297,7 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
         insert_capabilities(sql, new).await?;
         super::input_schemas::delete_unused(sql, read.id).await?;
     }
+
     if let Some(former) = read
         .public_key
         .filter(|former| Some(*former) != new.public_key)
@@ -300,6 +308,7 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
         sql.execute(keep, &values![read.id, new.updated_at, &former])
             .await?;
     }
+
     Ok(())
 }
 
@@ -328,6 +337,7 @@ pub async fn set_agent_status(
             WHERE from_agent = ?1 AND open = true";
         sql.execute(expire, &values![id]).await?;
     }
+
     webhooks::queue(sql, &WebhookEvent::of_agent(&agent)).await?;
     Ok(agent)
 }
@@ -364,7 +374,8 @@ const fn order_by(sort: SortBy) -> &'static str {
     }
 }
 
-/// The discovery query. The capability lookup also matches rows written by older nodes, which lack the normalized name.
+/// The discovery query. The capability lookup also matches rows written by older nodes, which lack
+/// the normalized name.
 pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
     let able = if by_capability {
         "id IN (SELECT agent FROM agent_capabilities WHERE folded = ?10 OR capability = ?1)"
@@ -397,6 +408,7 @@ pub async fn find_agents(
     {
         return Ok(Vec::new());
     }
+
     let filters = query.filters.clone().unwrap_or_default();
     let values = values![
         query.capability.as_deref(),
@@ -410,6 +422,7 @@ pub async fn find_agents(
         viewer.agent.map(|agent| agent.to_string()),
         query.capability.as_deref().map(normalized),
     ];
+
     sql.many(
         &discovery_query(query.capability.is_some(), query.sort_by),
         &values,
@@ -448,6 +461,7 @@ pub async fn served_capabilities(
         Some(_) => format!("SELECT capability {served} AND folded = ?4 LIMIT ?2"),
         None => format!("SELECT max(capability) {served} GROUP BY folded ORDER BY folded LIMIT ?2"),
     };
+
     let values = values![search.client, search.limit]
         .into_iter()
         .chain([whose])
@@ -516,7 +530,8 @@ pub async fn blocks_by(
     sql.many(list, &values![agent, now], read_block).await
 }
 
-/// All agents that an agent blocks or is blocked by, with the expiry. For mutual blocks the later one applies.
+/// All agents that an agent blocks or is blocked by, with the expiry. For mutual blocks the later
+/// one applies.
 pub async fn blocked_pairs(
     sql: &Sql<'_>,
     agent: AgentId,

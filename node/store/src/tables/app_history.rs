@@ -1,4 +1,5 @@
-//! Message history of app channels. A publisher locks the channel's row, which assigns sequence numbers.
+//! Message history of app channels. A publisher locks the channel's row, which assigns sequence
+//! numbers.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -44,6 +45,7 @@ async fn create(
             row.take()
         })
         .await?;
+
     let known: HashSet<ChannelId> = known.into_iter().collect();
     let mut missing: BTreeMap<AppId, Vec<ChannelId>> = BTreeMap::new();
     for (channel, app) in wanted
@@ -52,6 +54,7 @@ async fn create(
     {
         missing.entry(app).or_default().push(channel);
     }
+
     let (mut new, mut refused) = (Vec::new(), HashSet::new());
     // The counts are locked in the order of the apps and before any channel, to avoid deadlocks.
     for (app, mut channels) in missing {
@@ -65,6 +68,7 @@ async fn create(
                 .map(|channel| Vec::from(values![channel, app])),
         );
     }
+
     let insert = "INSERT INTO app_channels (id, app, last_seq, bytes, ends_at)
         VALUES (?1, ?2, coalesce((SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0), 0, 0)
         ON CONFLICT (id) DO NOTHING";
@@ -72,8 +76,8 @@ async fn create(
     Ok(refused)
 }
 
-/// Stores messages in order, by the rules of [`Batch`]. `None` where the app has reached its limit of channels with
-/// history.
+/// Stores messages in order, by the rules of [`Batch`]. `None` where the app has reached its limit
+/// of channels with history.
 pub async fn publish(
     sql: &Sql<'_>,
     publications: &[Publication],
@@ -94,12 +98,14 @@ pub async fn publish(
             },
         ))
     };
+
     let (refused, positions) = loop {
         let refused = create(sql, publications, channels_max).await?;
         let held = sql
             .many(lock, &[Value::ids(channels.iter().copied())], read)
             .await?;
         let positions: HashMap<ChannelId, Position> = held.into_iter().collect();
+
         // Retry if an idle channel was purged in between.
         if channels
             .iter()
@@ -108,6 +114,7 @@ pub async fn publish(
             break (refused, positions);
         }
     };
+
     let keyed = |publication: &Publication| {
         publication
             .key
@@ -115,6 +122,7 @@ pub async fn publish(
             .map(|key| Vec::from(values![publication.channel, key.to_vec()]))
     };
     let keyed: Vec<_> = publications.iter().filter_map(keyed).collect();
+
     // Read after locking, to see rows that another transaction just added.
     let find = "SELECT channel, key, id, seq, published_at FROM app_message_keys WHERE channel = ?1 AND key = ?2";
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_kept(row)?));
@@ -123,6 +131,7 @@ pub async fn publish(
         .await?
         .into_iter()
         .collect();
+
     let mut batch = Batch { positions, known };
     let mut stored = Vec::new();
     let mut rows = Vec::new();
@@ -133,11 +142,13 @@ pub async fn publish(
             stored.push(None);
             continue;
         }
+
         let taken = batch.take(publication);
         stored.push(Some(taken));
         let Stored::New(MessageStamp { id, seq, ts }) = taken else {
             continue;
         };
+
         let Publication {
             channel, key, said, ..
         } = publication;
@@ -152,6 +163,7 @@ pub async fn publish(
         );
         grown.insert(*channel, publication);
     }
+
     let insert = "INSERT INTO app_messages (channel, seq, id, published_at, bytes_end, said)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.each(insert, &rows).await?;
@@ -159,6 +171,7 @@ pub async fn publish(
     sql.each(insert, &keys).await?;
     let mut places = Vec::new();
     let mut bounds = Vec::new();
+
     for (channel, Publication { retention, now, .. }) in grown {
         let Position { seq, bytes } = batch.positions.get(&channel).copied().unwrap_or_default();
         let ends_at = now.plus_ms(i64::try_from(retention.ms).unwrap_or(i64::MAX));
@@ -172,8 +185,10 @@ pub async fn publish(
             retention.gone_before(*now)
         ]));
     }
+
     let stand = "UPDATE app_channels SET last_seq = ?2, bytes = ?3, ends_at = greatest(ends_at, ?4) WHERE id = ?1";
     sql.each(stand, &places).await?;
+
     // Delete everything before the first message that is within retention.
     let trim = "DELETE FROM app_messages WHERE channel = ?1 AND seq < (
         SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND bytes_end > ?3 AND published_at > ?4
@@ -195,6 +210,7 @@ pub async fn span(
         .optional(last, &values![channel], |row| row.take())
         .await?
         .unwrap_or_default();
+
     let first =
         "SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND published_at > ?3 AND seq <= ?4
         ORDER BY seq LIMIT 1";
@@ -239,7 +255,8 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
     Ok(messages + keys + channels + app_positions::purge(sql, now, rows_max).await?)
 }
 
-/// Deletes empty channels. Each leaves its last seq behind as long as its app exists, so that no seq is used twice.
+/// Deletes empty channels. Each leaves its last seq behind as long as its app exists, so that no
+/// seq is used twice.
 async fn purge_channels(
     sql: &Sql<'_>,
     before: Timestamp,
@@ -259,6 +276,7 @@ async fn purge_channels(
         .filter(|(.., has_app)| *has_app)
         .map(|&(id, app, seq, _)| Vec::from(values![id, app, seq]))
         .collect();
+
     sql.each(keep, &kept).await?;
     let of_removed = "DELETE FROM app_purged_channels WHERE id = ANY(ARRAY(
         SELECT id FROM app_purged_channels WHERE app IN (SELECT id FROM removed_apps) LIMIT ?1))";

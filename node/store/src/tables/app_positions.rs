@@ -19,6 +19,7 @@ pub async fn save(sql: &Sql<'_>, positions: &[SavedPosition]) -> Result<(), Fail
             ends_at
         ])
     };
+
     let insert = "INSERT INTO app_positions (key, connection, seq, ends_at) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (key, connection) DO NOTHING";
     sql.each(insert, &positions.iter().map(row).collect::<Vec<_>>())
@@ -58,6 +59,7 @@ pub async fn take(
             return Ok(saved.first().map(|(seq, _)| *seq));
         }
     }
+
     Ok(None)
 }
 

@@ -25,6 +25,7 @@ pub async fn create(sql: &Sql<'_>, app: &App, apps_max: usize) -> Result<(), Fai
     if made >= apps_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
+
     let insert = "INSERT INTO apps (id, owner, body) VALUES (?1, ?2, ?3)";
     sql.execute(insert, &values![app.id, app.owner, Json::of(app)])
         .await?;
@@ -65,6 +66,7 @@ pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Resul
     if stored.revision + 1 != app.revision {
         return Err(StoreError::Conflict.into());
     }
+
     sql.execute(
         "UPDATE apps SET body = ?2 WHERE id = ?1",
         &values![app.id, Json::of(app)],
@@ -73,6 +75,7 @@ pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Resul
     let Some(agents) = agents else { return Ok(()) };
     sql.execute("DELETE FROM app_agents WHERE app = ?1", &values![app.id])
         .await?;
+
     for agent in agents {
         let bind =
             "INSERT INTO app_agents (agent, app) VALUES (?1, ?2) ON CONFLICT (agent) DO NOTHING";
@@ -80,6 +83,7 @@ pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Resul
             return Err(StoreError::AlreadyExists.into());
         }
     }
+
     Ok(())
 }
 
@@ -128,19 +132,23 @@ pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppK
         .into_iter()
         .filter(|key| key.revoked_at.is_none())
         .collect();
+
     for key in &live {
         revoke(sql, key, now).await?;
     }
+
     for table in ["app_usage", "app_agents", "interventions"] {
         sql.execute(&format!("DELETE FROM {table} WHERE app = ?1"), &values![id])
             .await?;
     }
+
     // Other nodes need only the ids, to learn of the revocation.
     sql.execute(
         "UPDATE app_keys SET body = '{}' WHERE app = ?1",
         &values![id],
     )
     .await?;
+
     app_history::forget_app(sql, id).await?;
     sql.execute("DELETE FROM apps WHERE id = ?1", &values![id])
         .await?;
@@ -236,6 +244,7 @@ pub async fn count_usage(
             connections_most: row.take()?,
         })
     };
+
     let counted = sql
         .optional(count, &values![app, month, messages, connections], read)
         .await?;

@@ -1,6 +1,7 @@
 //! Lets the requests that show the same credential share one read of it.
 //!
-//! A request only joins a read that has not been sent yet, so it sees every revocation that was committed before it arrived.
+//! A request only joins a read that has not been sent yet, so it sees every revocation that was
+//! committed before it arrived.
 
 use std::sync::Arc;
 
@@ -38,6 +39,7 @@ impl SqlStore {
                     caller_by_hash(sql, hash).await
                 }))
                 .await;
+
             // It may have failed before it was sent.
             if found.is_err() {
                 self.caller_lookups.0.remove(hash.as_bytes());

@@ -1,4 +1,5 @@
-//! The table `deal_waits`, which is an outbox between negotiations or votes and the tasks that wait for them.
+//! The table `deal_waits`, which is an outbox between negotiations or votes and the tasks that wait
+//! for them.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::{Deal, DealStore, DealWait, DealWrites, DueDealWait};
@@ -18,7 +19,8 @@ use crate::sql::{Failure, Row, Sql, transaction, values};
 const UNCHANGED: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
 const NO_TEAM: [u8; 16] = [0; 16];
 
-/// The team is part of the key, because the opener of a negotiation chooses its id, and could choose that of a vote.
+/// The team is part of the key, because the opener of a negotiation chooses its id, and could
+/// choose that of a vote.
 fn team_of(deal: Deal) -> [u8; 16] {
     if let Deal::Vote(team, _) = deal {
         *team.as_bytes()
@@ -52,6 +54,7 @@ pub async fn write(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
         )
         .await?;
     }
+
     for (deal, result) in &writes.news {
         let update = "UPDATE deal_waits SET revision = revision + 1, due_at = ?3, result = ?4 WHERE deal = ?1 AND team = ?2";
         sql.defer(
@@ -60,6 +63,7 @@ pub async fn write(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
         )
         .await?;
     }
+
     Box::pin(writes::create_triggered(sql, &writes.tasks)).await
 }
 

@@ -1,5 +1,5 @@
-//! Analytics counters, summed across nodes. They have their own tables and connections and do not wait for fsync, so
-//! they never delay the store. A power cut may lose the latest counts.
+//! Analytics counters, summed across nodes. They have their own tables and connections and do not
+//! wait for fsync, so they never delay the store. A power cut may lose the latest counts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -21,7 +21,8 @@ use crate::sqlite::FiguresDatabase;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// Row key: agent, interval length, start, capability. All nodes write in this order to avoid deadlocks.
+/// Row key: agent, interval length, start, capability. All nodes write in this order to avoid
+/// deadlocks.
 type Place = (AgentId, i64, Timestamp, String);
 
 /// An interval's length in minutes, which identifies it in the table.
@@ -29,8 +30,8 @@ const fn span(interval: Interval) -> i64 {
     interval.ms() / 60_000
 }
 
-/// Aggregates entries into increments per row. `known` holds each agent's existing capabilities per day; those beyond
-/// the limit are grouped under one name.
+/// Aggregates entries into increments per row. `known` holds each agent's existing capabilities per
+/// day; those beyond the limit are grouped under one name.
 fn spread(
     entries: &[Entry],
     mut known: HashMap<(AgentId, Timestamp), BTreeSet<String>>,
@@ -47,6 +48,7 @@ fn spread(
         } else {
             OTHER
         };
+
         known.insert(capability.to_owned());
         for interval in Interval::ALL {
             let row = (
@@ -58,6 +60,7 @@ fn spread(
             rows.entry(row).or_default().add(&entry.figures);
         }
     }
+
     rows
 }
 
@@ -84,11 +87,13 @@ pub async fn add(sql: &Sql<'_>, entries: &[Entry]) -> Result<(), Failure> {
         span(Interval::Day).into(),
         Value::Ints(times.into_iter().collect()),
     ];
+
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), row.take::<String>()?));
     let mut known: HashMap<_, BTreeSet<String>> = HashMap::new();
     for (day, capability) in sql.many(list, &values, read).await? {
         known.entry(day).or_default().insert(capability);
     }
+
     let row = |((agent, span, at, capability), figures): (Place, Figures)| {
         let mut row = Vec::from(values![agent, span, at, capability]);
         row.extend(figures.values().into_iter().map(Value::from));
@@ -102,6 +107,7 @@ pub async fn add(sql: &Sql<'_>, entries: &[Entry]) -> Result<(), Failure> {
         marks.collect::<Vec<_>>().join(", "),
         columns("{} = figures.{} + excluded.{}"),
     );
+
     sql.each(
         &insert,
         &spread(entries, known)
@@ -178,6 +184,7 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
             )
             .await?;
     }
+
     sql.execute(
         "DELETE FROM loads WHERE at < ?1",
         &values![now.plus_ms(-DAY_MS)],
@@ -199,6 +206,7 @@ async fn merge_into_other(sql: &Sql<'_>, capabilities: &[SmolStr]) -> Result<(),
         &values,
     )
     .await?;
+
     let merge = format!(
         "INSERT INTO figures (agent, span, at, capability, {}) SELECT agent, span, at, '{OTHER}', {} FROM {rows} GROUP BY agent, span, at
          ON CONFLICT (agent, span, at, capability) DO UPDATE SET {}",
@@ -241,8 +249,8 @@ enum Database {
 }
 
 impl SqlFigures {
-    /// Opens the database in the embedded store's folder, which must exist and be locked. Fails if it is not writable
-    /// or its schema is too new.
+    /// Opens the database in the embedded store's folder, which must exist and be locked. Fails if
+    /// it is not writable or its schema is too new.
     pub fn embedded(folder: &Path) -> StoreResult<Self> {
         Ok(Self {
             database: Database::Embedded(FiguresDatabase::open(folder)?),
@@ -333,6 +341,7 @@ impl FigureStore for SqlFigures {
             |sql| merge_into_other(sql, &capabilities).await
         ))
         .await?;
+
         for agent in agents {
             self.write(transaction!(|sql| {
                 sql.execute("DELETE FROM figures WHERE agent = ?1", &values![agent])
@@ -340,6 +349,7 @@ impl FigureStore for SqlFigures {
             }))
             .await?;
         }
+
         match &self.database {
             Database::Embedded(database) => database.truncate_log().await,
             Database::Postgres(_) => Ok(()),

@@ -1,4 +1,5 @@
-//! Files' records and pieces. A file's row is locked after its tasks, and before the rows that say who holds it.
+//! Files' records and pieces. A file's row is locked after its tasks, and before the rows that say
+//! who holds it.
 
 pub mod deletion;
 mod holders;
@@ -68,10 +69,13 @@ async fn add_piece(
     let Some(stored) = &piece.stored else {
         return Ok(());
     };
+
     if sql.dialect() == Dialect::Postgres {
-        // Otherwise the next checkpoint syncs gigabytes at once, and every commit waits for the disk.
+        // Otherwise the next checkpoint syncs gigabytes at once, and every commit waits for the
+        // disk.
         sql.batch("SET LOCAL backend_flush_after = '256kB'").await?;
     }
+
     let insert = "INSERT INTO file_pieces (file, number, data) VALUES (?1, ?2, ?3)";
     sql.execute(insert, &values![file, piece.number, &stored[..]])
         .await
@@ -93,6 +97,7 @@ async fn reuse(
         "SELECT {COLUMNS} FROM files WHERE client = ?1 AND external_client {of_user} AND sha256 = ?3 AND state = 'ready'
             AND (?4 OR name = ?5 AND media_type = ?6) ORDER BY id LIMIT 1 FOR UPDATE"
     );
+
     let has_any_name = sameness == Sameness::Content;
     let asked = values![
         file.client,
@@ -110,6 +115,7 @@ async fn reuse(
         )
         .await?;
     }
+
     Ok(found)
 }
 
@@ -126,6 +132,7 @@ async fn finish(
         )
         .await?;
     }
+
     let (state, due_at) = if earlier.is_some() {
         ("discarded", AT_ONCE)
     } else {
@@ -142,6 +149,7 @@ async fn finish(
     {
         return Err(StoreError::NotFound.into());
     }
+
     Ok(earlier.unwrap_or_else(|| file.clone()))
 }
 

@@ -84,6 +84,7 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
         handoff.declined_at,
         handoff.reason.as_ref(),
     ];
+
     sql.execute(
         &format!(
             "INSERT INTO handoffs ({COLUMNS}) VALUES ({})",
@@ -92,6 +93,7 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
         &values,
     )
     .await?;
+
     if let Some(now) = handoff.accepted_at {
         let acknowledgement = Settle {
             id: handoff.message,
@@ -101,6 +103,7 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
         };
         Box::pin(messages::settle(sql, &[acknowledgement])).await?;
     }
+
     Ok(())
 }
 
@@ -140,6 +143,7 @@ pub async fn answer(
         Ok(None) => return Ok(None),
         Err(_) => return Err(StoreError::Conflict.into()),
     };
+
     let update = "UPDATE handoffs SET accepted_at = ?1, declined_at = ?2, reason = ?3, to_cancel = ?4 WHERE message = ?5";
     let is_declined = after.declined_at.is_some();
     let values = values![
@@ -158,11 +162,12 @@ pub async fn answer(
         )
         .await?;
     }
+
     Ok(Some(after))
 }
 
-/// Declines unanswered handoffs whose messages were rejected or timed out; a sweep then cancels their tasks. Those
-/// whose task has started are included only with `begun_too`.
+/// Declines unanswered handoffs whose messages were rejected or timed out; a sweep then cancels
+/// their tasks. Those whose task has started are included only with `begun_too`.
 pub async fn decline(
     sql: &Sql<'_>,
     of: &[(MessageId, Option<&str>)],

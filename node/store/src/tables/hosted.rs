@@ -168,6 +168,7 @@ impl HostedStore for SqlStore {
         {
             return Ok(Vec::new());
         }
+
         self.write(transaction!(|sql| timers::take(
             sql, &classes, now, until, most
         )

@@ -23,6 +23,7 @@ fn read_record(row: &mut Row<'_>) -> Result<Record, Failure> {
         lease_until: row.take()?,
         answer: None,
     };
+
     let (status, body): (Option<u16>, Option<Vec<u8>>) = (row.take()?, row.take()?);
     Ok(Record {
         answer: status.map(|status| KeptAnswer { status, body }),
@@ -49,10 +50,13 @@ pub async fn begin(
         now,
         until
     ];
-    // Of concurrent requests, one inserts; the others block until it commits, and then read its row.
+
+    // Of concurrent requests, one inserts; the others block until it commits, and then read its
+    // row.
     if sql.execute(&format!("{INSERT} NOTHING"), &values).await? == 1 {
         return Ok(Ok(KeyDecision::Run));
     }
+
     let query =
         "SELECT fingerprint, state, created_at, lease_until, status, body FROM keyed_requests
         WHERE key = ?1 FOR UPDATE";
@@ -87,6 +91,7 @@ pub async fn end(
     {
         body = Some(ERASED_BODY);
     }
+
     let update = "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3, is_indexed = true
         WHERE key = ?4 AND attempt = ?5 RETURNING created_at";
     let state = answer.state().as_str();
@@ -132,6 +137,7 @@ pub async fn index_some(sql: &Sql<'_>, rows_max: usize) -> Result<(), Failure> {
             Subjects::of_body(row.take::<Option<_>>()?.unwrap_or_default()),
         ))
     };
+
     for (key, created_at, subjects) in sql.many(&take, &values![rows_max], read).await? {
         index(sql, &key, created_at, &subjects).await?;
     }

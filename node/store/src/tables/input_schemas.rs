@@ -56,6 +56,7 @@ async fn list(
             WHERE status = 'active' AND agents.id <> ?1 AND {in_audience} AND (?4::text IS NULL OR folded = ?4)) AS newest
         WHERE place = 1 AND bytes <> length('null') ORDER BY folded LIMIT ?2"
     );
+
     let values: Vec<_> = values![search.client, search.limit]
         .into_iter()
         .chain([whose, search.only.as_deref().into()])
@@ -69,6 +70,7 @@ async fn list(
             .zip(schema)
             .map(|(capability, schema)| InputSchema { capability, schema }))
     };
+
     Ok(sql
         .many(&query, &values, read)
         .await?

@@ -32,9 +32,11 @@ pub async fn ask(
     {
         return Ok(known);
     }
+
     if row_counts::of(sql, row_counts::OPEN_INTERVENTIONS, app.as_bytes()).await? >= open_max {
         return Err(StoreError::LimitReached.into());
     }
+
     let insert = "INSERT INTO interventions (id, app, peer, key, ends_at, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     let values = values![
         asked.id,

@@ -1,5 +1,6 @@
-//! The negotiations and payment channels that wait for an agent. Every join of `agent:<id>` runs this one statement. It reads only
-//! ids, so that it stays small and a damaged record cannot fail it.
+//! The negotiations and payment channels that wait for an agent. Every join of `agent:<id>` runs
+//! this one statement. It reads only ids, so that it stays small and a damaged record cannot fail
+//! it.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
@@ -10,8 +11,9 @@ use muster_protocol::base::time::Timestamp;
 use crate::SqlStore;
 use crate::sql::{Failure, Row, transaction, values};
 
-/// Each part has its own limit, so that strangers' offers cannot hide a channel that is being closed. The channels' statuses are
-/// inequalities, which keeps the planners from using the index of all agents' channels by status.
+/// Each part has its own limit, so that strangers' offers cannot hide a channel that is being
+/// closed. The channels' statuses are inequalities, which keeps the planners from using the index
+/// of all agents' channels by status.
 const WAITING: &str = "SELECT * FROM (SELECT 0::bigint, id FROM negotiations INDEXED BY negotiations_open_of_provider
         WHERE status = 'open' AND provider = ?1 AND expires_at > ?2 AND offers NOT LIKE ?4 ORDER BY expires_at DESC LIMIT ?3) AS part
     UNION ALL SELECT * FROM (SELECT 0::bigint, id FROM negotiations INDEXED BY negotiations_open_of_client

@@ -1,11 +1,11 @@
-//! The ledger. Entries are posted in the transaction of the change they belong to, and a constraint refuses a second
-//! entry for the same operation.
+//! The ledger. Entries are posted in the transaction of the change they belong to, and a constraint
+//! refuses a second entry for the same operation.
 //!
-//! Every movement goes through `post`, which also queues its webhooks, so none can be missed. Without webhooks that
-//! costs one lookup.
+//! Every movement goes through `post`, which also queues its webhooks, so none can be missed.
+//! Without webhooks that costs one lookup.
 //!
-//! To avoid deadlocks, accounts are locked last and in key order. Only webhooks are locked after them, and no holder of
-//! a webhook's lock asks for an account.
+//! To avoid deadlocks, accounts are locked last and in key order. Only webhooks are locked after
+//! them, and no holder of a webhook's lock asks for an account.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,8 @@ use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::row::broken;
 use crate::sql::{Dialect, Failure, Row, Sql, Writes, transaction, values};
 
-/// Posts an entry and queues its webhook events. A repeated operation fails with [`StoreError::AlreadyExists`].
+/// Posts an entry and queues its webhook events. A repeated operation fails with
+/// [`StoreError::AlreadyExists`].
 pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
     Box::pin(post_all(sql, &[entry])).await
 }
@@ -39,9 +40,11 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
         ))
         .into());
     }
+
     if entries.is_empty() {
         return Ok(());
     }
+
     let mut rows = Vec::new();
     let mut accounts = Accounts::new();
     for entry in entries {
@@ -52,6 +55,7 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             entry.reference.as_ref(),
             entry.at
         ]));
+
         for Posting { account, .. } in &entry.postings {
             accounts.insert(
                 account.key(),
@@ -63,6 +67,7 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             );
         }
     }
+
     let insert = "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.defer_each(insert, &rows).await?;
     lock_balances(sql, &mut accounts).await?;
@@ -79,6 +84,7 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
                 Unpostable::Short(available) => StoreError::InsufficientBalance(available),
                 Unpostable::Overflow => StoreError::LimitReached,
             })?;
+
             *is_funded |= entry.kind.funds() && posting.delta.0 > 0;
             postings.push(Vec::from(values![
                 kind,
@@ -89,8 +95,9 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             ]));
         }
     }
-    // On PostgreSQL all rows exist by now. But a multi-row UPDATE is a join, and a plan cached while the table was small
-    // would scan all of it.
+
+    // On PostgreSQL all rows exist by now. But a multi-row UPDATE is a join, and a plan cached
+    // while the table was small would scan all of it.
     let set = "INSERT INTO ledger_accounts (kind, account, side, holder, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
     let balances = accounts.into_iter().map(|((kind, account, side), row)| {
@@ -103,6 +110,7 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             row.is_funded
         ])
     });
+
     let insert = "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
     let mut writes = Writes::default();
     writes.add(set, balances);
@@ -114,6 +122,7 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
     {
         return Ok(());
     }
+
     let told = || {
         entries
             .iter()
@@ -146,6 +155,7 @@ async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(),
         }
         return Ok(());
     }
+
     // A missing account must be created before it can be locked.
     let lock = "INSERT INTO ledger_accounts (kind, account, side, holder, balance) VALUES (?1, ?2, ?3, ?4, 0)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = ledger_accounts.balance RETURNING kind, account, side, balance";
@@ -153,12 +163,14 @@ async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(),
     for (&(kind, account, side), row) in &*accounts {
         keys.push(Vec::from(values![kind, account, side, row.holder]));
     }
+
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), row.take()?));
     let balances: BTreeMap<(String, [u8; 16], i16), i64> = sql
         .each_returning(lock, &keys, read)
         .await?
         .into_iter()
         .collect();
+
     for (&(kind, account, side), row) in accounts {
         row.balance = *balances
             .get(&(kind.to_owned(), account, side))
@@ -224,11 +236,13 @@ pub async fn entries_of(
         "{ENTRIES} WHERE e.id IN (SELECT entry FROM ledger_postings WHERE {of_account} AND entry < ?4
             ORDER BY entry DESC LIMIT ?5) ORDER BY e.id DESC"
     );
+
     let values = values![kind, account, side, before(request), page_rows(request)];
     let mut items = Vec::new();
     for found in sql.many(&list, &values, read_entry).await? {
         items.push(with_postings(sql, found).await?);
     }
+
     Ok(page(items, request.limit, total, |entry| {
         *entry.id.as_bytes()
     }))
@@ -243,6 +257,7 @@ pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure
         .optional(own, &values![kind, of, side], read)
         .await?
         .unwrap_or_default();
+
     let held: i64 = match account {
         Account::Agent(_) => {
             let held = "SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts WHERE holder = ?1 AND balance > 0";
@@ -250,6 +265,7 @@ pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure
         }
         _ => 0,
     };
+
     Ok(Balance {
         is_funded,
         available: Amount::from_micros(available).unwrap_or_default(),
@@ -281,6 +297,7 @@ pub async fn audit(sql: &Sql<'_>) -> Result<Audit, Failure> {
         (SELECT count(*) FROM ledger_accounts a WHERE balance <> coalesce((SELECT sum(delta)
             FROM ledger_postings p WHERE p.kind = a.kind AND p.account = a.account AND p.side = a.side), 0)),
         (SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts)";
+
     let read = |row: &mut Row<'_>| {
         Ok(Audit {
             accounts: row.take()?,
@@ -303,7 +320,9 @@ impl LedgerStore for SqlStore {
                 let found = self
                     .read(transaction!(|sql| entry(sql, &operation).await))
                     .await;
-                // The existing entry may have been in the same group commit, and rolled back with it.
+
+                // The existing entry may have been in the same group commit, and rolled back with
+                // it.
                 let failed = |_| {
                     StoreError::Unavailable(
                         "the ledger entry was not stored, because another entry in the same database \

@@ -1,7 +1,7 @@
 //! Filtered lists, newest first, at a cost independent of the length of the history.
 //!
-//! A statement contains only the requested filters; `x IS NULL OR y = x` would defeat every index. Totals stop at
-//! [`muster_actors::ports::store::COUNTED_MAX`].
+//! A statement contains only the requested filters; `x IS NULL OR y = x` would defeat every index.
+//! Totals stop at [`muster_actors::ports::store::COUNTED_MAX`].
 
 mod builder;
 pub mod tasks;
@@ -31,6 +31,7 @@ pub async fn listed<T: Send>(
         page_rows(request).into(),
         skip.into(),
     ]);
+
     let items = sql.many(&list.listing, &values, read).await?;
     let is_whole = request.after.is_none() && skip == 0 && items.len() <= request.limit;
     let total = if is_whole {

@@ -1,11 +1,12 @@
 //! Messages between agents, in a few statements per batch.
 //!
-//! Dead letters are found through a separate column, `lost`. An index on `status` would be written on every push and
-//! prevent PostgreSQL's in-place (HOT) updates.
+//! Dead letters are found through a separate column, `lost`. An index on `status` would be written
+//! on every push and prevent PostgreSQL's in-place (HOT) updates.
 //!
-//! The expiry sweep continues from the last expired seq and needs no index, because seqs rise with time. An overdue
-//! message is shown as expired and is not pushed even before the sweep reaches it. One that was acknowledged, rejected
-//! or pushed at most once keeps its status and loses only its payload.
+//! The expiry sweep continues from the last expired seq and needs no index, because seqs rise with
+//! time. An overdue message is shown as expired and is not pushed even before the sweep reaches it.
+//! One that was acknowledged, rejected or pushed at most once keeps its status and loses only its
+//! payload.
 
 pub mod handled;
 pub mod lists;
@@ -60,6 +61,7 @@ fn read_mail(row: &mut Row<'_>) -> Result<Mail, Failure> {
             .cell()?
             .json_or(SUBSTITUTE, Damage::somewhere_in("messages")),
     };
+
     Ok(Mail {
         seq,
         message,
@@ -67,7 +69,8 @@ fn read_mail(row: &mut Row<'_>) -> Result<Mail, Failure> {
     })
 }
 
-/// The `lost` column: the final status of a message that was not accepted, indexed to find these rare rows.
+/// The `lost` column: the final status of a message that was not accepted, indexed to find these
+/// rare rows.
 #[must_use]
 pub fn lost(status: MessageStatus) -> Option<&'static str> {
     use MessageStatus::{Expired, Failed, Rejected};
@@ -84,6 +87,7 @@ pub async fn accept(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<Accepted>, 
             one.message.inserted_at
         ]))
     });
+
     // Expired messages release their deduplication keys.
     let free = "UPDATE messages SET once_key = NULL WHERE from_agent = ?1 AND once_key = ?2 AND expires_at <= ?3";
     sql.each(free, &keyed.collect::<Vec<_>>()).await?;
@@ -95,9 +99,11 @@ pub async fn accept(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<Accepted>, 
         .filter(|(_, is_new)| **is_new)
         .map(|(one, _)| &one.message)
         .collect();
+
     if let Some(last) = stored.last() {
         handled::start(sql, &stored, &recipients, last.inserted_at).await?;
     }
+
     let mut accepted = Vec::with_capacity(new.len());
     for (one, is_new) in new.iter().zip(inserted) {
         accepted.push(match &one.once {
@@ -105,6 +111,7 @@ pub async fn accept(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<Accepted>, 
             _ => Accepted::New,
         });
     }
+
     Ok(accepted)
 }
 
@@ -138,6 +145,7 @@ async fn insert(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<bool>, Failure>
         }
         Dialect::Postgres => None,
     };
+
     let mut rows = Vec::with_capacity(new.len());
     for NewMessage { message, once } in new {
         let mut row = Vec::from(values![
@@ -156,12 +164,14 @@ async fn insert(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<bool>, Failure>
             once.as_ref().map(|(_, hash)| hash.as_bytes()),
             queued_bytes(message),
         ]);
+
         if let Some(seq) = &mut seq {
             *seq += 1;
             row.push((*seq).into());
         }
         rows.push(row);
     }
+
     let of_ours = "id, from_agent, to_agent, guarantee, version, inserted_at, expires_at, kind, dedup_key, signature, payload, \
          once_key, once_hash, bytes";
     let columns = if seq.is_some() {
@@ -169,6 +179,7 @@ async fn insert(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<bool>, Failure>
     } else {
         of_ours.to_owned()
     };
+
     let insert = format!(
         "INSERT INTO messages ({columns}, open, status) VALUES ({}, true, 'queued')
          ON CONFLICT (from_agent, once_key) WHERE once_key IS NOT NULL DO NOTHING",
@@ -189,6 +200,7 @@ pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Out
             read_mail,
         )
         .await?;
+
     let mut known: HashMap<MessageId, Mail> = found
         .into_iter()
         .map(|mail| (mail.message.id, mail))
@@ -196,6 +208,7 @@ pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Out
     let mut settled = Vec::with_capacity(all.len());
     let mut changed = Vec::new();
     let mut declined = Vec::new();
+
     for settle in all {
         let Some(mail) = known
             .get_mut(&settle.id)
@@ -204,6 +217,7 @@ pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Out
             settled.push(Err(StoreError::NotFound));
             continue;
         };
+
         mail.message = mail.message.clone().as_of(settle.now);
         let is_new = mail.message.status.may_be_settled();
         if is_new {
@@ -216,14 +230,18 @@ pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Out
                 settle.now,
                 lost(status)
             ]));
+
             if status == MessageStatus::Rejected && mail.message.kind == TASK_HANDOFF {
                 declined.push((settle, reason.clone()));
             }
+
             mail.message.status = status;
             mail.message.reason = reason;
         }
+
         settled.push(Ok(Outcome::of(&mail.message, is_new)));
     }
+
     let update = "UPDATE messages SET status = ?2, reason = ?3, acknowledged_at = ?4, open = false, lost = ?5 WHERE seq = ?1";
     sql.each(update, &changed).await?;
     for (settle, reason) in declined {
@@ -243,7 +261,8 @@ pub async fn message(sql: &Sql<'_>, id: MessageId) -> Result<Message, Failure> {
         .message)
 }
 
-/// Forces the index of open messages: SQLite would pick the narrower index of all the recipient's messages.
+/// Forces the index of open messages: SQLite would pick the narrower index of all the recipient's
+/// messages.
 pub const OLDEST: &str = "SELECT seq, bytes FROM messages INDEXED BY messages_open
     WHERE to_agent = ?1 AND open = true AND expires_at > ?2 AND seq <> ALL(?3) ORDER BY seq LIMIT ?4";
 
@@ -293,6 +312,7 @@ pub async fn fetch(
     if seqs.is_empty() {
         return Ok((Vec::new(), is_full));
     }
+
     lock(sql, &seqs).await?;
     let claim =
         "UPDATE messages SET status = 'delivered', delivered_at = coalesce(delivered_at, ?2),
@@ -303,6 +323,7 @@ pub async fn fetch(
             row.take::<i64>()
         })
         .await?;
+
     let query = format!(
         "SELECT {COLUMNS} FROM messages WHERE seq = ANY(?1) AND (open = true OR seq = ANY(?2)) ORDER BY seq"
     );
@@ -355,6 +376,7 @@ pub async fn retry(
         .map(|attempt| Vec::from(values![attempt.seq, attempt.retries, to, now]))
         .collect();
     sql.each(count, &rows).await?;
+
     let mut found = open_mail(sql, to, &seqs).await?;
     found.retain(|mail| mail.message.expires_at > now);
     Ok(found)
@@ -393,6 +415,7 @@ pub async fn fail(
             read_mail,
         )
         .await?;
+
     failed.sort_by_key(|mail| mail.seq);
     if !failed.is_empty() {
         let told = || {
@@ -403,6 +426,7 @@ pub async fn fail(
         };
         webhooks::queue_all(sql, told).await?;
     }
+
     Ok(failed
         .iter()
         .map(|mail| Outcome::of(&mail.message, true))
@@ -419,6 +443,7 @@ pub async fn requeue(sql: &Sql<'_>, to: AgentId, pushed: &[Attempt]) -> Result<(
             .collect::<Vec<_>>(),
     )
     .await?;
+
     let update = "UPDATE messages SET status = 'queued', retries = 0, delivered_at = NULL
         WHERE seq = ?1 AND to_agent = ?2 AND open = true AND status = 'delivered' AND retries = ?3";
     let rows: Vec<_> = pushed
@@ -470,6 +495,7 @@ pub async fn expire(
             |row| row.take(),
         )
         .await?;
+
     // Find the range first, without row locks or payloads: usually nothing is due.
     let ends = "SELECT coalesce(min(seq) FILTER (WHERE expires_at > ?3), max(seq) + 1, 0)
         FROM (SELECT seq, expires_at FROM messages WHERE seq > ?1 ORDER BY seq LIMIT ?2) oldest";
@@ -483,6 +509,7 @@ pub async fn expire(
     let Some(last) = due.last().map(|mail| mail.seq) else {
         return Ok((0, Vec::new()));
     };
+
     let mut rows = Vec::new();
     let mut expired = Vec::new();
     for mail in &due {
@@ -495,6 +522,7 @@ pub async fn expire(
             });
         }
     }
+
     let update = "UPDATE messages SET status = ?2, lost = ?3, open = false, payload = NULL, signature = NULL,
             once_key = NULL, once_hash = NULL
         WHERE seq = ?1";
@@ -565,7 +593,8 @@ impl MessageStore for SqlStore {
         bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)> {
-        // Nodes poll in case they missed a notification. Usually there is nothing, so check with a read first.
+        // Nodes poll in case they missed a notification. Usually there is nothing, so check with a
+        // read first.
         if let Database::Postgres(_) = &self.database {
             let known = known.clone();
             if self
@@ -576,6 +605,7 @@ impl MessageStore for SqlStore {
                 return Ok((Vec::new(), false));
             }
         }
+
         self.write(transaction!(|sql| fetch(
             sql, to, &known, count_max, bytes_max, now
         )

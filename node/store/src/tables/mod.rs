@@ -1,4 +1,5 @@
-//! Queries and transactions by subject, written once for both databases, and the store ports built on them.
+//! Queries and transactions by subject, written once for both databases, and the store ports built
+//! on them.
 //!
 //! A new column needs a step in [`crate::migrations`] and a change to its subject's module here.
 

@@ -28,6 +28,7 @@ fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
             key: row.take()?,
         })
     };
+
     Ok(Negotiation {
         id: row.take()?,
         listed_as: row.take()?,
@@ -71,6 +72,7 @@ pub async fn create(
 ) -> Result<(), Failure> {
     let opener = negotiation.party(negotiation.opened_by).agent;
     agents::lock(sql, opener).await?;
+
     // Each side uses its index of open negotiations, so the cost is independent of history.
     let open = "SELECT (SELECT count(*) FROM negotiations INDEXED BY negotiations_open_of_client
                 WHERE status = 'open' AND client = ?1 AND expires_at > ?2 AND opened_by = 'client')
@@ -95,6 +97,7 @@ pub async fn create(
         }
         .into());
     }
+
     let insert = format!(
         "INSERT INTO negotiations ({COLUMNS}) VALUES ({})",
         marks(COLUMNS)
@@ -167,6 +170,7 @@ pub async fn change(
         after.reason.as_ref(),
         after.agreement,
     ];
+
     if sql.execute(update, &values).await? == 0 {
         negotiation(sql, after.id).await?;
         return Err(StoreError::Conflict.into());
@@ -174,6 +178,7 @@ pub async fn change(
     let Some(agreement) = agreement else {
         return Ok(());
     };
+
     let insert = format!(
         "INSERT INTO agreements ({AGREEMENT_COLUMNS}) VALUES ({})",
         marks(AGREEMENT_COLUMNS)
@@ -213,6 +218,7 @@ pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, Fail
             document: row.take()?,
         })
     };
+
     sql.one(
         &format!("SELECT {AGREEMENT_COLUMNS} FROM agreements WHERE id = ?1"),
         &values![id],

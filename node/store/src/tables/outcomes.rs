@@ -1,12 +1,14 @@
 //! Counts each agent's completed and failed tasks without a hot row.
 //!
-//! While an old transaction is open, PostgreSQL keeps every version of a row, and a lookup by its key walks them all.
-//! Outcomes therefore go to `pending_outcomes`, whose key rises with each change: read backwards, its index has the live
-//! version first. Readers add that row to the agent's, so counts are exact. The agent's own row is updated only when its
-//! reputation changes, by which discovery sorts, and while older nodes remain, since they read nothing else.
+//! While an old transaction is open, PostgreSQL keeps every version of a row, and a lookup by its
+//! key walks them all. Outcomes therefore go to `pending_outcomes`, whose key rises with each
+//! change: read backwards, its index has the live version first. Readers add that row to the
+//! agent's, so counts are exact. The agent's own row is updated only when its reputation changes,
+//! by which discovery sorts, and while older nodes remain, since they read nothing else.
 //!
-//! A batch reads the counts without a lock. As long as the agent's row needs no change, its only write is an addition that is
-//! sent with COMMIT, so that nodes which share a worker's key do not wait for each other.
+//! A batch reads the counts without a lock. As long as the agent's row needs no change, its only
+//! write is an addition that is sent with COMMIT, so that nodes which share a worker's key do not
+//! wait for each other.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +22,8 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value, Writes, values};
 
 /// The first PostgreSQL format with `pending_outcomes`.
 const FORMAT: usize = 32;
-/// An agent's row has at least this many outcomes for each one that is pending. This is for nodes of the first release,
-/// which do not record themselves in the store.
+/// An agent's row has at least this many outcomes for each one that is pending. This is for nodes
+/// of the first release, which do not record themselves in the store.
 const COUNTED_PER_PENDING: u64 = 4;
 
 /// The two columns with the exact counts, for a query that calls the table of agents `agents`.
@@ -87,7 +89,8 @@ impl Counts {
 #[derive(Default)]
 pub struct KnownOutcomes {
     counts: Vec<Counts>,
-    /// Whether to leave the agents' own rows to a later batch, because somebody may have locked them.
+    /// Whether to leave the agents' own rows to a later batch, because somebody may have locked
+    /// them.
     avoids_agents: bool,
 }
 
@@ -96,6 +99,7 @@ impl KnownOutcomes {
         if agents.is_empty() || sql.dialect() == Dialect::Sqlite {
             return Ok(Self::default());
         }
+
         let query = format!(
             "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {} FROM agents a,
              LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1) p WHERE id = ANY(?1)",
@@ -133,20 +137,24 @@ pub async fn count(
         .map(|(agent, added)| known.addition(*agent, *added))
         .collect::<Option<Vec<_>>>()
     {
-        // The bound on the version keeps the lookup away from older ones, and still holds after a concurrent addition.
+        // The bound on the version keeps the lookup away from older ones, and still holds after a
+        // concurrent addition.
         let add = "UPDATE pending_outcomes SET version = version + 1, completed = completed + ?3, failed = failed + ?4
             WHERE agent IN (?1) AND version >= ?2";
         writes.add(add, rows);
         return Ok(());
     }
+
     let tables = match sql.dialect() {
         Dialect::Sqlite => "agents CROSS JOIN pending_outcomes WHERE id = ANY(?1) AND agent = id",
-        // Both rows are locked, or a statement that had to wait would read one of them as it was before.
+        // Both rows are locked, or a statement that had to wait would read one of them as it was
+        // before.
         Dialect::Postgres => {
             "(SELECT id, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE) a,
             LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1 FOR UPDATE) p"
         }
     };
+
     let older = match sql.dialect() {
         Dialect::Sqlite => "false".to_owned(),
         Dialect::Postgres => any_node_before(FORMAT),
@@ -156,6 +164,7 @@ pub async fn count(
     );
     let mut agent_rows = Vec::new();
     let mut pending_rows = Vec::new();
+
     for counts in sql
         .many(&lock, &[Value::ids(outcomes.keys().copied())], read)
         .await?
@@ -172,6 +181,7 @@ pub async fn count(
                 reputation(completed, failed)
             ]));
         }
+
         pending_rows.push(Vec::from(values![
             agent,
             version,
@@ -179,6 +189,7 @@ pub async fn count(
             pending.failed
         ]));
     }
+
     writes.add(
         "UPDATE agents SET tasks_completed = ?2, tasks_failed = ?3, reputation = ?4 WHERE id IN (?1)",
         agent_rows,

@@ -1,4 +1,5 @@
-//! Payment channels. A change compares the version under the row's lock, and locks accounts afterwards.
+//! Payment channels. A change compares the version under the row's lock, and locks accounts
+//! afterwards.
 
 use super::row_counts;
 use async_trait::async_trait;
@@ -48,6 +49,7 @@ pub async fn create(
         }
         .into());
     }
+
     let insert = "INSERT INTO payment_channels
             (id, version, status, agent_a, agent_b, balance_a, balance_b, nonce, due_at, document)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
@@ -63,6 +65,7 @@ pub async fn create(
         channel.due_at(),
         Json::of(channel),
     ];
+
     sql.execute(insert, &values).await?;
     match entry {
         Some(entry) => ledger::post(sql, entry).await,
@@ -120,9 +123,11 @@ pub async fn save(
         channel.id,
         version,
     ];
+
     if sql.execute(update, &values).await? == 0 {
         return Err(StoreError::Conflict.into());
     }
+
     if let Some(Receipt {
         nonce,
         amount,
@@ -149,6 +154,7 @@ pub async fn save(
         )
         .await?;
     }
+
     if channel.status == ChannelStatus::Disputed {
         webhooks::queue_all(sql, || WebhookEvent::of_channel(channel)).await?;
     }
@@ -177,6 +183,7 @@ async fn receipt(
             at: row.take()?,
         })
     };
+
     sql.optional(
         &format!("SELECT {RECEIPT} FROM transfer_receipts WHERE channel = ?1 AND {column} = ?2"),
         &values,

@@ -1,4 +1,5 @@
-//! The recovery from a restore. The row `restored_at` in `meta` exists from the restore until a node has recovered.
+//! The recovery from a restore. The row `restored_at` in `meta` exists from the restore until a
+//! node has recovered.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;

@@ -1,4 +1,5 @@
-//! How many rows an owner has of a limited kind, at constant cost. Triggers keep most of the counts.
+//! How many rows an owner has of a limited kind, at constant cost. Triggers keep most of the
+//! counts.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +30,7 @@ pub async fn add(
         .map(|(owner, change)| Vec::from(values![kind, owner.to_vec(), *change]))
         .collect();
     sql.defer_each(add, &rows).await?;
+
     let lowered = changes.iter().filter(|(_, change)| **change < 0);
     let lowered: Vec<_> = lowered
         .map(|(owner, _)| Vec::from(values![kind, owner.to_vec()]))

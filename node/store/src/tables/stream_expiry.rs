@@ -1,4 +1,5 @@
-//! Deletes the chunks of ended tasks: those of many short streams at once, and a long stream in parts.
+//! Deletes the chunks of ended tasks: those of many short streams at once, and a long stream in
+//! parts.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
@@ -30,7 +31,8 @@ const fn streams_max(dialect: Dialect) -> usize {
     }
 }
 
-/// The first of these tasks whose chunks add up to at most `chunks_max`, and that sum. An empty stream counts as one.
+/// The first of these tasks whose chunks add up to at most `chunks_max`, and that sum. An empty
+/// stream counts as one.
 pub fn first_within(tasks: &[(TaskId, usize)], chunks_max: usize) -> (Vec<TaskId>, usize) {
     let mut fitting = Vec::new();
     let mut total = 0;
@@ -66,10 +68,12 @@ pub async fn purge(
         // More may be due behind them, so the caller must not take this for the end of the backlog.
         return Err(StoreError::Locked.into());
     }
+
     due.retain(|(task, _)| !busy.contains(task.as_bytes()));
     let Some(&(first, _)) = due.first() else {
         return Ok(0);
     };
+
     let (whole, chunks) = first_within(&due, rows_max);
     let tasks = if whole.is_empty() {
         &[first][..]
@@ -82,10 +86,12 @@ pub async fn purge(
         &[Value::ids(tasks.iter().copied())],
     )
     .await?;
+
     if whole.is_empty() {
         // Report progress even if nothing was left, so that the caller continues with the next.
         return Ok(drop_chunks(sql, first, rows_max).await?.max(1));
     }
+
     drop_streams(sql, &whole).await?;
     sql.defer(
         "UPDATE tasks SET has_chunks = false WHERE id = ANY(?1)",
@@ -95,7 +101,8 @@ pub async fn purge(
     Ok(chunks)
 }
 
-/// Deletes all chunks of these ended tasks. The caller clears `has_chunks`, together with its other changes of their rows.
+/// Deletes all chunks of these ended tasks. The caller clears `has_chunks`, together with its other
+/// changes of their rows.
 pub async fn drop_streams(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     Box::pin(pending::require_deletable(sql, tasks, u64::MAX)).await?;
     Box::pin(journals::erase(sql, tasks)).await?;
@@ -108,6 +115,7 @@ pub async fn drop_streams(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
     ] {
         sql.defer(statement, &tasks).await?;
     }
+
     Ok(())
 }
 
@@ -129,12 +137,14 @@ pub async fn drop_chunks(sql: &Sql<'_>, task: TaskId, rows_max: usize) -> Result
         )
         .await?;
     }
+
     sql.execute("DELETE FROM chunks WHERE task = ?1 AND seq < ?2", &range)
         .await?;
     let is_emptied = kept_from > last_seq;
     if is_emptied {
         Box::pin(journals::erase(sql, &[task])).await?;
     }
+
     // A concurrent deletion may have gone further.
     let note = "UPDATE streams SET first_seq = ?2, packed_bytes = CASE WHEN ?2 > last_seq THEN 0 ELSE packed_bytes END
         WHERE task = ?1 AND first_seq <= ?2";

@@ -1,8 +1,9 @@
 //! Tickets for event streams.
 //!
-//! A ticket is a row and not a signed token, because requiring its first use within a minute means remembering that
-//! use. It is resolved through the hash of its maker's secret, so it ends with that credential. It expires an hour
-//! after its task ends, by when readers have come back for the final event.
+//! A ticket is a row and not a signed token, because requiring its first use within a minute means
+//! remembering that use. It is resolved through the hash of its maker's secret, so it ends with
+//! that credential. It expires an hour after its task ends, by when readers have come back for the
+//! final event.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, StreamTicket, StreamTicketStore};
@@ -22,8 +23,8 @@ const COLUMNS: &str =
     "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
 /// Expired tickets deleted for each new one, so that they cannot accumulate.
 const EXPIRED_MAX: i64 = 100;
-/// A ticket's lifetime after a use once its task has ended. The migrations use the same value for tickets used before
-/// the end.
+/// A ticket's lifetime after a use once its task has ended. The migrations use the same value for
+/// tickets used before the end.
 const ENDED_MS: i64 = 3_600_000;
 
 fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, Failure> {
@@ -66,6 +67,7 @@ pub async fn create(
             ORDER BY is_used DESC, expires_at LIMIT ?2 FOR UPDATE SKIP LOCKED))";
         sql.execute(evict, &values![owner, surplus]).await?;
     }
+
     let (agent, user) = owner_columns(ticket.owner);
     let values = values![
         ticket.hash.as_bytes(),
@@ -78,6 +80,7 @@ pub async fn create(
         ticket.expires_at,
         ticket.end_user.as_ref().map(Json::of),
     ];
+
     sql.execute(
         &format!(
             "INSERT INTO stream_tickets ({COLUMNS}) VALUES ({})",

@@ -1,5 +1,5 @@
-//! Task streams: claims and reads. Appends are specific to the engine: see [`crate::sqlite::journal`] and
-//! [`crate::postgres::appends`].
+//! Task streams: claims and reads. Appends are specific to the engine: see
+//! [`crate::sqlite::journal`] and [`crate::postgres::appends`].
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
@@ -22,7 +22,8 @@ use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 use crate::sqlite::journal::{self, Memtable};
 use crate::{Database, SqlStore};
 
-/// Locks a stream, detaches it from its journal and returns its head; `None` if it was never claimed.
+/// Locks a stream, detaches it from its journal and returns its head; `None` if it was never
+/// claimed.
 pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<Head>, Failure> {
     let query = "SELECT epoch, last_seq, closed, journal IS NOT NULL FROM streams WHERE task = ?1 FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
@@ -35,6 +36,7 @@ pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<Head>, Failure> 
             row.take()?,
         ))
     };
+
     loop {
         match sql.optional(query, &values![task], read).await? {
             Some((_, true)) => Box::pin(journals::detach(sql, vec![task])).await?,
@@ -53,12 +55,14 @@ pub async fn claim(
     if reads::without_input(sql, id).await?.status.is_final() {
         return head(sql, id, chunks_max, bytes_max).await;
     }
+
     let claim = |epoch: &str| {
         format!(
             "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, {epoch}, 1, 0)
              ON CONFLICT (task) DO UPDATE SET epoch = "
         )
     };
+
     match sql.dialect() {
         Dialect::Sqlite => {
             let last = "SELECT value FROM meta WHERE key = 'epoch'";
@@ -70,18 +74,21 @@ pub async fn claim(
             sql.execute(&(claim("?2") + "excluded.epoch"), &values![id, last + 1])
                 .await?;
         }
-        // On conflict the row is locked before the epoch is drawn, so the later claim gets the higher epoch.
+        // On conflict the row is locked before the epoch is drawn, so the later claim gets the
+        // higher epoch.
         Dialect::Postgres => {
             let next = "nextval('stream_epochs')";
             let unless_attached = format!("{}{next} WHERE streams.journal IS NULL", claim(next));
             while sql.execute(&unless_attached, &values![id]).await? == 0 {
                 Box::pin(journals::detach(sql, vec![id])).await?;
             }
-            // A batch that is ending the task cannot close a row that is new. Wait for it, so that the head shows the end.
+            // A batch that is ending the task cannot close a row that is new. Wait for it, so that
+            // the head shows the end.
             sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id])
                 .await?;
         }
     }
+
     head(sql, id, chunks_max, bytes_max).await
 }
 
@@ -123,6 +130,7 @@ pub async fn head(
     } else {
         log.epoch()
     };
+
     let newest = Box::pin(log.newest(sql, chunks_max, bytes_max)).await?;
     Ok(StreamHead {
         epoch,
@@ -189,7 +197,8 @@ impl StreamStore for SqlStore {
         if self.task_without_input(task).await?.status.is_final() {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
-        // Ordered after queued appends, so that those of a stream actor that just crashed are included.
+        // Ordered after queued appends, so that those of a stream actor that just crashed are
+        // included.
         self.write_stream(
             task,
             transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await),
@@ -212,6 +221,7 @@ impl StreamStore for SqlStore {
                 |sql| head(sql, task, chunks_max, bytes_max).await
             ))
             .await?;
+
         if let Some((last_seq, fresh)) = fresh {
             found.last_seq = found.last_seq.max(last_seq);
             found.newest = journal::newest(found.newest, fresh, chunks_max, bytes_max);
@@ -269,6 +279,7 @@ impl StreamStore for SqlStore {
             Some(first) => first.seq - 1,
             None => upto,
         };
+
         let stored = self
             .read(transaction!(|sql| read_chunks(
                 sql, task, after, before, bytes_max
@@ -288,6 +299,7 @@ impl StreamStore for SqlStore {
         {
             return Ok(Vec::new());
         }
+
         let mut found: Vec<(SmolStr, u64)> = self.memtable().map_or_else(Vec::new, |memtable| {
             let memtable = memtable.lock();
             let tail = memtable.tail(task);
@@ -303,6 +315,7 @@ impl StreamStore for SqlStore {
                     .await?,
             );
         }
+
         found.sort_by_key(|(found, _)| keys.iter().position(|key| key == found));
         Ok(found)
     }

@@ -29,6 +29,7 @@ pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), 
     if made >= teams_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
+
     let insert = "INSERT INTO teams (id, owner, version, due_at, body) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.execute(
         insert,
@@ -55,6 +56,7 @@ async fn set_members(sql: &Sql<'_>, team: &Team) -> Result<(), Failure> {
         .iter()
         .map(|member| Vec::from(values![*member, team.id]))
         .collect();
+
     sql.each(
         "INSERT INTO team_members (agent, team) VALUES (?1, ?2)",
         &rows,
@@ -72,8 +74,8 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, Failure> {
     .await
 }
 
-/// Saves a team and its new entries, unless it changed concurrently. Old entries are evicted to stay within the count
-/// and byte limits.
+/// Saves a team and its new entries, unless it changed concurrently. Old entries are evicted to
+/// stay within the count and byte limits.
 pub async fn save(
     sql: &Sql<'_>,
     new: &Team,
@@ -91,15 +93,18 @@ pub async fn save(
     if old.version + 1 != new.version {
         return Err(StoreError::Conflict.into());
     }
+
     let update = "UPDATE teams SET version = ?1, due_at = ?2, body = ?3 WHERE id = ?4";
     sql.execute(
         update,
         &values![new.version, new.due_at(), Json::of(new), new.id],
     )
     .await?;
+
     if old.members != new.members {
         set_members(sql, new).await?;
     }
+
     let row = |entry: &'_ Entry| {
         let body = entry.body.clone();
         Vec::from(values![
@@ -111,6 +116,7 @@ pub async fn save(
             entry.inserted_at
         ])
     };
+
     let insert = "INSERT INTO team_entries (team, id, kind, author, body, inserted_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.each(insert, &entries.iter().map(row).collect::<Vec<_>>())
         .await?;
@@ -120,6 +126,7 @@ pub async fn save(
     {
         index(sql, new.id, entry.id, &terms::of_entry(&entry.body)).await?;
     }
+
     if entries.is_empty() {
         Ok(())
     } else {
@@ -150,6 +157,7 @@ pub async fn index(
     if sql.execute(mark, &values![team, entry]).await? == 0 {
         return Ok(());
     }
+
     let rows: Vec<_> = terms
         .iter()
         .map(|term| Vec::from(values![team, term, entry]))
@@ -175,8 +183,8 @@ pub async fn add(
     .await
 }
 
-/// Adds the new entries to the team's totals, and evicts the oldest beyond the count and byte limits. The team must be
-/// locked.
+/// Adds the new entries to the team's totals, and evicts the oldest beyond the count and byte
+/// limits. The team must be locked.
 async fn forget(
     sql: &Sql<'_>,
     team: TeamId,
@@ -187,11 +195,14 @@ async fn forget(
     let bytes: usize = new.iter().map(|entry| entry.body.as_bytes().len()).sum();
     let mut kept = add(sql, team, whole(new.len()), whole(bytes)).await?;
     let over = |kept: (i64, i64)| kept.0 > whole(rows_max) || kept.1 > whole(bytes_max);
-    // The newest entry is always kept. Later writes evict the rest of a large excess, as after lowering a limit.
+
+    // The newest entry is always kept. Later writes evict the rest of a large excess, as after
+    // lowering a limit.
     for _ in 0..EVICTION_BATCH {
         if !over(kept) || kept.0 <= 1 {
             break;
         }
+
         let oldest = "DELETE FROM team_entries WHERE team = ?1
                 AND id = (SELECT id FROM team_entries WHERE team = ?1 ORDER BY id LIMIT 1)
             RETURNING octet_length(body)::bigint, id";
@@ -199,6 +210,7 @@ async fn forget(
         let Some((bytes, entry)) = sql.optional(oldest, &values![team], read).await? else {
             break;
         };
+
         sql.execute(
             "DELETE FROM team_terms WHERE team = ?1 AND entry = ?2",
             &values![team, entry],
@@ -206,6 +218,7 @@ async fn forget(
         .await?;
         kept = add(sql, team, -1, -bytes).await?;
     }
+
     Ok(())
 }
 
@@ -221,6 +234,7 @@ pub async fn teams_of(
             &values![agent],
         )
         .await?;
+
     let list =
         "SELECT body FROM team_members JOIN teams ON id = team WHERE agent = ?1 AND team < ?2
         ORDER BY team DESC LIMIT ?3";
@@ -261,6 +275,7 @@ pub async fn entries(
         values.push(Value::Texts(terms.iter().map(String::as_str).collect()));
         values.push(terms.len().into());
     }
+
     let total = sql
         .count(&format!("SELECT count(*) FROM {of}"), &values)
         .await?;
@@ -270,6 +285,7 @@ pub async fn entries(
         "SELECT id, kind, author, body, inserted_at FROM {of} AND id < ?{after} ORDER BY id DESC LIMIT ?{rows}"
     );
     values.extend(values![before(request), page_rows(request)]);
+
     let items = sql.many(&list, &values, read_entry).await?;
     Ok(page(items, request.limit, total, |entry| {
         *entry.id.as_bytes()
@@ -299,7 +315,8 @@ impl TeamStore for SqlStore {
         key: u64,
         since: Timestamp,
     ) -> StoreResult<Option<Team>> {
-        // An owner has a bounded number of teams. Quotes in users' text are escaped, so only the field matches.
+        // An owner has a bounded number of teams. Quotes in users' text are escaped, so only the
+        // field matches.
         let query = "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND body LIKE ?3 LIMIT 1";
         self.read(transaction!(|sql| {
             let values = values![
@@ -364,6 +381,7 @@ impl TeamStore for SqlStore {
             });
             self.write(note).await?;
         }
+
         Ok(indexed)
     }
 

@@ -80,6 +80,7 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
     let user = one(sql, id).await?;
     let running = "SELECT id, status FROM agents WHERE owner = ?1 AND status NOT IN ('suspended', 'banned') ORDER BY id";
     let mut agents = Vec::new();
+
     for (agent, status) in sql.many(running, &values![id], read_status).await? {
         agents.push(agents::set_agent_status(sql, agent, AgentStatus::Suspended, now).await?);
         sql.execute(
@@ -88,6 +89,7 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
         )
         .await?;
     }
+
     let waiting = "DELETE FROM deliveries WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
     sql.execute(waiting, &values![id]).await?;
     let ended = format!("SELECT id FROM {SUSPENDED_CREDENTIALS} WHERE owner = ?2");
@@ -109,12 +111,14 @@ pub async fn resume(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspens
         &values![id],
     )
     .await?;
+
     let stopped = "SELECT id, status_before FROM agents
         WHERE owner = ?1 AND status = 'suspended' AND status_before IS NOT NULL ORDER BY id";
     let mut agents = Vec::new();
     for (agent, status) in sql.many(stopped, &values![id], read_status).await? {
         agents.push(agents::set_agent_status(sql, agent, status, now).await?);
     }
+
     Ok(Suspension {
         user: one(sql, id).await?,
         agents,

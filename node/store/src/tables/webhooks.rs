@@ -1,11 +1,11 @@
 //! Webhooks and their deliveries.
 //!
-//! [`queue`] runs in the transaction of the event, so a crash cannot separate the two. A delivery's id is derived from
-//! webhook, event, subject and time, so nothing is queued twice.
+//! [`queue`] runs in the transaction of the event, so a crash cannot separate the two. A delivery's
+//! id is derived from webhook, event, subject and time, so nothing is queued twice.
 //!
-//! The backlog is bounded per partition (the first byte of the id), so checking for room reads at most 64 index
-//! entries. A counter in the webhook's row would make all task and money transactions of one owner wait for each other,
-//! in no fixed lock order.
+//! The backlog is bounded per partition (the first byte of the id), so checking for room reads at
+//! most 64 index entries. A counter in the webhook's row would make all task and money transactions
+//! of one owner wait for each other, in no fixed lock order.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -66,7 +66,8 @@ pub async fn create(
     webhook: &Webhook,
     webhooks_max: usize,
 ) -> Result<Webhook, Failure> {
-    // Lock the owner to enforce the limit, and recheck that an agent has not been stopped meanwhile.
+    // Lock the owner to enforce the limit, and recheck that an agent has not been stopped
+    // meanwhile.
     match webhook.owner {
         Owner::Agent(agent) => {
             let working = "SELECT 1 FROM agents WHERE id = ?1 AND status NOT IN ('suspended', 'banned') FOR NO KEY UPDATE";
@@ -76,12 +77,14 @@ pub async fn create(
         }
         Owner::User(user) => accounts::lock_user(sql, user).await?,
     }
+
     lock_issuer(sql, webhook.made_by).await?;
     let (agent, user) = owner_columns(webhook.owner);
     let count = "SELECT count(*) FROM webhooks WHERE agent = ?1 OR user_id = ?2";
     if sql.count(count, &values![agent, user]).await? >= webhooks_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
+
     let insert = format!(
         "INSERT INTO webhooks (id, agent, user_id, url, secret, events, created_at, made_by, ends_at)
          VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, (SELECT expires_at FROM credentials WHERE id = ?8)) RETURNING {COLUMNS}"
@@ -177,7 +180,8 @@ pub async fn queue_all(
 /// Finds a row if any webhook exists.
 pub const ANY: &str = "SELECT 1 FROM webhooks LIMIT 1";
 
-/// Selects an event's webhooks. Parameters: agents, users, event bit, and whether it is an agent status change.
+/// Selects an event's webhooks. Parameters: agents, users, event bit, and whether it is an agent
+/// status change.
 ///
 /// A union, because `OR` needs a bitmap scan, which the connections of batches do not use.
 pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
@@ -199,12 +203,14 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Fa
     let mut lookups = Vec::new();
     let audience =
         |event: &WebhookEvent| (event.agents.clone(), event.users.clone(), event.event.bit());
+
     for event in events {
         if let Entry::Vacant(place) = places.entry(audience(event)) {
             place.insert(lookups.len());
             lookups.push(concerned(sql, event));
         }
     }
+
     let webhooks = sql.pipelined(lookups).await?;
     for event in events {
         for webhook in &webhooks[places[&audience(event)]] {
@@ -219,6 +225,7 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Fa
                 .await?;
         }
     }
+
     Ok(())
 }
 
@@ -234,15 +241,16 @@ async fn concerned(sql: &Sql<'_>, event: &WebhookEvent) -> Result<Vec<WebhookId>
     sql.many(CONCERNED, &values, |row| row.take()).await
 }
 
-/// Counts only one partition of the backlog, because this runs inside task and ledger transactions. A counter in the
-/// webhook's row would serialize them.
+/// Counts only one partition of the backlog, because this runs inside task and ledger transactions.
+/// A counter in the webhook's row would serialize them.
 pub const INSERT: &str = "INSERT INTO deliveries (id, webhook, event, data, created_at, due_at, subject)
     SELECT ?1, w.id, ?3, ?4, ?5, ?9, ?10
     FROM (SELECT id FROM webhooks WHERE id = ?2 AND disabled_at IS NULL FOR KEY SHARE) w
     WHERE (SELECT count(*) FROM (SELECT 1 FROM deliveries d WHERE d.webhook = ?2 AND d.id BETWEEN ?7 AND ?8 LIMIT ?6) part) < ?6
     ON CONFLICT (id) DO NOTHING";
 
-/// The values for [`INSERT`], which skips a concurrently deleted webhook without failing the transaction.
+/// The values for [`INSERT`], which skips a concurrently deleted webhook without failing the
+/// transaction.
 fn inserted(webhook: WebhookId, delivery: &Delivery, subject: [u8; 16]) -> [Value<'_>; 10] {
     let (first, last) = part_of(delivery.id);
     values![
@@ -276,8 +284,8 @@ pub async fn queue_delivery(
     }
 }
 
-/// The webhooks with a delivery due, leased or not. An index skip scan that visits only webhooks with pending
-/// deliveries, and one delivery of each.
+/// The webhooks with a delivery due, leased or not. An index skip scan that visits only webhooks
+/// with pending deliveries, and one delivery of each.
 pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
@@ -322,9 +330,11 @@ pub async fn claim(
             ORDER BY leased_until > ?1 DESC, claimed_at) AS place
          FROM ({DUE}) due"
     );
+
     let chosen = format!(
         "SELECT id FROM ({placed}) placed WHERE leased_until <= ?1 AND place <= ?5 ORDER BY place, claimed_at LIMIT ?2"
     );
+
     // Skips rows that another node is claiming; those it has already claimed are no longer due.
     let claim = format!(
         "UPDATE webhooks SET lease = ?3, leased_until = ?4, claimed_at = ?1
@@ -332,6 +342,7 @@ pub async fn claim(
             FOR NO KEY UPDATE OF w SKIP LOCKED)
          RETURNING {COLUMNS}"
     );
+
     let mut claims = Vec::new();
     for webhook in sql
         .many(
@@ -344,7 +355,9 @@ pub async fn claim(
         let next =
             "SELECT id, event, data, created_at, attempts FROM deliveries WHERE webhook = ?1 AND due_at <= ?2
             ORDER BY due_at LIMIT 1";
-        // The previous holder may just have settled the last delivery; the lease then simply expires.
+
+        // The previous holder may just have settled the last delivery; the lease then simply
+        // expires.
         let delivery = sql
             .optional(next, &values![webhook.id, now], read_delivery)
             .await?;
@@ -354,6 +367,7 @@ pub async fn claim(
             lease,
         }));
     }
+
     Ok(claims)
 }
 
@@ -391,6 +405,7 @@ pub async fn settle(
     {
         return Err(StoreError::Conflict.into());
     }
+
     let delivery = settled.delivery;
     match settled.next {
         _ if settled.disabled_at.is_some() => {
@@ -410,6 +425,7 @@ pub async fn settle(
                 .await?
         }
     };
+
     let last = "SELECT coalesce(max(number), 0) + 1 FROM delivery_attempts WHERE webhook = ?1";
     let number = whole(sql.count(last, &values![webhook]).await?);
     let insert = "INSERT INTO delivery_attempts
@@ -421,6 +437,7 @@ pub async fn settle(
         error,
         duration_ms,
     } = &settled.attempted;
+
     let event = &settled.event;
     let outcome = settled.next.as_str();
     let values = values![
@@ -435,6 +452,7 @@ pub async fn settle(
         *duration_ms,
         outcome
     ];
+
     sql.execute(insert, &values).await?;
     let forget = "DELETE FROM delivery_attempts WHERE webhook = ?1 AND number <= ?2";
     sql.execute(forget, &values![webhook, number - whole(ATTEMPTS_KEPT)])
@@ -512,6 +530,7 @@ impl WebhookStore for SqlStore {
         {
             return Ok(Vec::new());
         }
+
         self.write(transaction!(|sql| claim(
             sql, now, lease, until, limit, share
         )
@@ -560,7 +579,8 @@ mod tests {
     use super::*;
     use crate::sqlite::tests::plan;
 
-    /// Neither looking for what is due nor telling of an event reads all that waits, or all webhooks.
+    /// Neither looking for what is due nor telling of an event reads all that waits, or all
+    /// webhooks.
     #[test]
     fn what_is_due_whom_it_concerns_and_whether_there_is_room_are_found_by_indexes() {
         let tables = ["webhooks", "w", "deliveries", "d", "agents"];

@@ -1,8 +1,10 @@
-//! Presence of one topic as a pure state machine: the current entries, those last published, and their diff.
+//! Presence of one topic as a pure state machine: the current entries, those last published, and
+//! their diff.
 //!
-//! Changes accumulate until [`TopicPresence::flush`] turns them into one diff, so an entry that joins and leaves in
-//! between is never published. [`TopicPresence::snapshot`] is the state at the last flush, encoded once per version. A
-//! subscriber that gets a snapshot and every later diff sees each entry exactly once.
+//! Changes accumulate until [`TopicPresence::flush`] turns them into one diff, so an entry that
+//! joins and leaves in between is never published. [`TopicPresence::snapshot`] is the state at the
+//! last flush, encoded once per version. A subscriber that gets a snapshot and every later diff
+//! sees each entry exactly once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +22,8 @@ pub type TrackId = u64;
 /// Bits of a [`TrackId`] that are the number: enough for a million a second over eight years.
 const TRACK_NUMBER_BITS: u32 = 48;
 
-/// Combines a meta's number on its own node with `origin`, this process's number for that node (0 for itself), so that
-/// ids from different nodes do not collide.
+/// Combines a meta's number on its own node with `origin`, this process's number for that node (0
+/// for itself), so that ids from different nodes do not collide.
 #[must_use]
 pub const fn track_id(origin: u16, number: u64) -> TrackId {
     ((origin as u64) << TRACK_NUMBER_BITS) | track_number(number)
@@ -66,6 +68,7 @@ impl Meta {
         if fields.len() > 2 {
             out.push(b',');
         }
+
         out.extend_from_slice(b"\"phx_ref\":");
         json::write_string(out, &self.phx_ref);
         if let Some(previous) = &self.phx_ref_prev {
@@ -96,8 +99,8 @@ impl Diff {
         metas.filter_map(|meta| meta.facts.reserved.as_ref())
     }
 
-    /// The `presence_diff` payload for the metas that pass `sees`; `None` if none do. A meta that an update moves into
-    /// the view is a join, and one that it moves out is a leave.
+    /// The `presence_diff` payload for the metas that pass `sees`; `None` if none do. A meta that
+    /// an update moves into the view is a join, and one that it moves out is a leave.
     #[must_use]
     pub fn payload(&self, sees: impl Fn(&str, &Meta) -> bool) -> Option<Json> {
         let visible = |side: &[(SmolStr, Vec<Arc<Meta>>)]| {
@@ -107,6 +110,7 @@ impl Diff {
         if !visible(&self.joins) && !visible(&self.leaves) {
             return None;
         }
+
         let mut out = Vec::with_capacity(256);
         out.extend_from_slice(b"{\"joins\":");
         write_entries(
@@ -116,6 +120,7 @@ impl Diff {
                 .map(|(key, metas)| (key, metas.as_slice())),
             &sees,
         );
+
         out.extend_from_slice(b",\"leaves\":");
         write_entries(
             &mut out,
@@ -150,10 +155,12 @@ fn write_entries<'a>(
             }
             meta.write(out);
         }
+
         if !first_meta {
             out.extend_from_slice(b"]}");
         }
     }
+
     out.push(b'}');
 }
 
@@ -164,13 +171,14 @@ pub struct TopicPresence {
     /// For each key changed since the last flush, its metas at that flush.
     told: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
     snapshot: Option<Json>,
-    /// Size of the last snapshot. The next is about as large, and would be copied each time its buffer grew.
+    /// Size of the last snapshot. The next is about as large, and would be copied each time its
+    /// buffer grew.
     snapshot_bytes: usize,
 }
 
 impl TopicPresence {
-    /// Adds a meta under a key and returns it as stored. It replaces a meta with the same id, whose reference becomes
-    /// `phx_ref_prev`.
+    /// Adds a meta under a key and returns it as stored. It replaces a meta with the same id, whose
+    /// reference becomes `phx_ref_prev`.
     pub fn track(&mut self, key: &SmolStr, meta: Meta) -> Arc<Meta> {
         let metas = self.entries.get(key).map(Vec::as_slice).unwrap_or_default();
         let phx_ref_prev = match metas.iter().find(|present| present.id == meta.id) {
@@ -219,6 +227,7 @@ impl TopicPresence {
         {
             return false;
         }
+
         self.remember(key);
         if let Some(metas) = self.entries.get_mut(key) {
             metas.retain(|meta| meta.id != id);
@@ -226,6 +235,7 @@ impl TopicPresence {
                 self.entries.remove(key);
             }
         }
+
         true
     }
 
@@ -245,6 +255,7 @@ impl TopicPresence {
                     .cloned()
                     .collect()
             };
+
             let joined = not_in(now, &before);
             let left = not_in(&before, now);
             if !joined.is_empty() {
@@ -254,9 +265,11 @@ impl TopicPresence {
                 diff.leaves.push((key, left));
             }
         }
+
         if diff.joins.is_empty() && diff.leaves.is_empty() {
             return None;
         }
+
         self.snapshot = None;
         Some(diff)
     }
@@ -267,7 +280,8 @@ impl TopicPresence {
         !self.told.is_empty()
     }
 
-    /// The payload of `presence_state`. Call right after a flush, so that it holds only published entries.
+    /// The payload of `presence_state`. Call right after a flush, so that it holds only published
+    /// entries.
     pub fn snapshot(&mut self) -> Json {
         debug_assert!(
             !self.has_changes(),
@@ -276,6 +290,7 @@ impl TopicPresence {
         if let Some(snapshot) = &self.snapshot {
             return snapshot.clone();
         }
+
         let snapshot = self.encode(self.snapshot_bytes + self.snapshot_bytes / 8, |_, _| true);
         self.snapshot_bytes = snapshot.as_bytes().len();
         self.snapshot = Some(snapshot.clone());
@@ -342,7 +357,8 @@ impl TopicPresence {
     }
 }
 
-/// Makes a `phx_ref`: unique as long as `salt` is unique per process start and `counter` is not reused.
+/// Makes a `phx_ref`: unique as long as `salt` is unique per process start and `counter` is not
+/// reused.
 #[must_use]
 pub fn phx_ref(salt: u64, counter: u64) -> SmolStr {
     use base64::Engine;

@@ -34,12 +34,14 @@ fn the_wire_shapes_are_as_recorded() {
             ..meta(3, "C")
         },
     );
+
     assert_eq!(
         everyone(topic.flush()).as_deref(),
         Some(
             r#"{"joins":{"alice":{"metas":[{"n":1,"phx_ref":"A"},{"n":1,"phx_ref":"B"}]},"bob":{"metas":[{"phx_ref":"C"}]}},"leaves":{}}"#
         )
     );
+
     assert_eq!(
         topic.snapshot().as_str(),
         r#"{"alice":{"metas":[{"n":1,"phx_ref":"A"},{"n":1,"phx_ref":"B"}]},"bob":{"metas":[{"phx_ref":"C"}]}}"#
@@ -81,6 +83,7 @@ fn a_filtered_view_hides_keys_in_snapshot_and_diff() {
         only_a.as_str(),
         r#"{"joins":{"a":{"metas":[{"n":1,"phx_ref":"A"}]}},"leaves":{}}"#
     );
+
     assert_eq!(diff.payload(|_, _| false), None);
     assert_eq!(
         topic.snapshot_of(|key, _| key == "b").as_str(),
@@ -131,6 +134,7 @@ impl Client {
             held.retain(|present| !refs.contains(present));
             held.extend(refs);
         }
+
         for (key, refs) in read(&diff["leaves"]) {
             if let Some(held) = self.0.get_mut(&key) {
                 held.retain(|present| !refs.contains(present));
@@ -184,7 +188,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Whenever a client joins, snapshot and later diffs bring it to the truth, and no entry is told twice.
+    /// Whenever a client joins, snapshot and later diffs bring it to the truth, and no entry is
+    /// told twice.
     #[test]
     fn every_client_converges(steps in proptest::collection::vec(step(), 1..80)) {
         let mut topic = TopicPresence::default();

@@ -1,8 +1,9 @@
 //! Lets agents join a large cluster without a round trip to every peer.
 //!
-//! A node at which many agents join subscribes to all agents' topics with a wildcard. Once its peers have acknowledged
-//! that, a join is complete at once, and the topics are announced together each second. The node withdraws the wildcard
-//! when the joins stop, or when publications that it does not want cost more than the joins save.
+//! A node at which many agents join subscribes to all agents' topics with a wildcard. Once its
+//! peers have acknowledged that, a join is complete at once, and the topics are announced together
+//! each second. The node withdraws the wildcard when the joins stop, or when publications that it
+//! does not want cost more than the joins save.
 
 use std::collections::BTreeSet;
 
@@ -74,6 +75,7 @@ impl Interests {
         if !self.mine.contains_key(&ALL_AGENTS) || self.mine.contains_key(topic) {
             return Vec::new();
         }
+
         self.wildcard.credit = self
             .wildcard
             .credit
@@ -81,6 +83,7 @@ impl Interests {
         if self.wildcard.credit > 0 {
             return Vec::new();
         }
+
         self.wildcard.pause_seconds = PAUSE_SECONDS;
         self.withdraw_wildcard()
     }
@@ -91,6 +94,7 @@ impl Interests {
         if !matches_wildcard(topic) || peers < PEERS_MIN {
             return Vec::new();
         }
+
         self.wildcard.joins += 1;
         self.wildcard.credit = (self.wildcard.credit + peers).min(CREDITED_JOINS_MAX * peers);
         let is_due =
@@ -101,7 +105,8 @@ impl Interests {
         Vec::new()
     }
 
-    /// Leaves a topic's change for the next announcement, if every peer already sends its publications here.
+    /// Leaves a topic's change for the next announcement, if every peer already sends its
+    /// publications here.
     pub(super) fn defer(&mut self, topic: &str) -> bool {
         let is_covered =
             matches_wildcard(topic) && self.is_wildcard_confirmed() && self.all_know_wildcard();
@@ -226,6 +231,7 @@ mod tests {
             ),
             (PEERS_MIN, 0)
         );
+
         world.step(|table| table.release("agent:0").0);
         world.step(Interests::second_passed);
         world.step(Interests::second_passed);
@@ -259,6 +265,7 @@ mod tests {
             (world.senders_of("agent:9"), world.senders_of("agent:other")),
             (PEERS_MIN, 0)
         );
+
         (0..PAUSE_SECONDS).for_each(|_| world.step(Interests::second_passed));
         world.join(20..30);
         assert_eq!(world.senders_of("agent:other"), PEERS_MIN);

@@ -1,9 +1,11 @@
 //! The entries of channels at `/v1`, which go only to the nodes that watch them.
 //!
-//! All nodes get one *summary* for each node and channel: how many entries it has there, and whether it watches. The
-//! entries themselves are replicated to each peer separately, by a second [`Own`] and [`Replica`] for that pair.
+//! All nodes get one *summary* for each node and channel: how many entries it has there, and
+//! whether it watches. The entries themselves are replicated to each peer separately, by a second
+//! [`Own`] and [`Replica`] for that pair.
 //!
-//! An older node knows nothing of this. While one is up, new entries go to all nodes, and stay there until they leave.
+//! An older node knows nothing of this. While one is up, new entries go to all nodes, and stay
+//! there until they leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -85,7 +87,8 @@ pub(super) struct Channels {
     summaries: BTreeMap<SmolStr, Summary>,
     changed: BTreeSet<SmolStr>,
     peers: BTreeMap<SmolStr, Peer>,
-    /// Above every version that a former peer has, since it may come back without having noticed that it was down.
+    /// Above every version that a former peer has, since it may come back without having noticed
+    /// that it was down.
     first_version: u64,
     bounds: Bounds,
 }
@@ -119,10 +122,12 @@ impl Channels {
         if !self.bounds.admits(&id, &meta) {
             return false;
         }
+
         self.summary(&id.topic).count += 1;
         if is_shared {
             return shared.put(id, meta, &self.bounds);
         }
+
         for peer in self
             .peers
             .values_mut()
@@ -130,6 +135,7 @@ impl Channels {
         {
             peer.sent.put(id.clone(), meta.clone(), &self.bounds);
         }
+
         self.entries.insert((id.topic, id.key, id.track), meta);
         true
     }
@@ -231,6 +237,7 @@ impl Channels {
         let Some(peer) = self.peers.get_mut(&node.name) else {
             return;
         };
+
         let topic = change.id.key;
         let summary: Summary = change
             .meta
@@ -241,9 +248,11 @@ impl Channels {
         } else {
             peer.watched.remove(&topic)
         };
+
         if !has_changed {
             return;
         }
+
         let from_topic = self.entries.range((topic.clone(), SmolStr::default(), 0)..);
         for ((_, key, track), meta) in from_topic.take_while(|((of, ..), _)| *of == topic) {
             let id = EntryId::new(&topic, key, *track);
@@ -260,6 +269,7 @@ impl Channels {
         let Some(peer) = self.peers.get_mut(&from.name) else {
             return;
         };
+
         let mut inner = Outcome {
             counts: out.counts,
             ..Outcome::default()
@@ -271,6 +281,7 @@ impl Channels {
             &self.bounds,
             &mut inner,
         );
+
         peer.send(inner.messages.into_iter().map(|(_, message)| message), out);
         // An entry that has moved there has not left.
         out.changes.extend(

@@ -1,7 +1,8 @@
 //! Replicates this node's presence entries to the others.
 //!
-//! A peer that missed little gets the changes from a bounded history. Otherwise it requests the full state a few pieces
-//! at a time and applies it once complete, so a large fleet neither fills the link's queue nor appears in part.
+//! A peer that missed little gets the changes from a bounded history. Otherwise it requests the
+//! full state a few pieces at a time and applies it once complete, so a large fleet neither fills
+//! the link's queue nor appears in part.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -87,14 +88,15 @@ impl Own {
         self.told < self.version()
     }
 
-    /// Adds or updates an entry. If it or its name is too large to replicate, removes it instead, since the peers' copy
-    /// is stale, and returns `false`.
+    /// Adds or updates an entry. If it or its name is too large to replicate, removes it instead,
+    /// since the peers' copy is stale, and returns `false`.
     pub fn put(&mut self, id: EntryId, meta: Arc<Meta>, bounds: &Bounds) -> bool {
         let bytes = bytes_max_of(&id, &meta);
         if !bounds.admits(&id, &meta) {
             self.remove(id, bounds);
             return false;
         }
+
         self.log(
             Change {
                 id,
@@ -148,8 +150,8 @@ impl Own {
         self.history.iter().skip(known)
     }
 
-    /// The changes since the last call. If the history no longer reaches that far, peers see a gap and request the
-    /// rest.
+    /// The changes since the last call. If the history no longer reaches that far, peers see a gap
+    /// and request the rest.
     pub fn news(&mut self, bounds: &Bounds, wanted: bool) -> Vec<Message> {
         let from = self.told.max(self.history_from());
         self.told = self.version();
@@ -173,6 +175,7 @@ impl Own {
         if after >= self.version() {
             return vec![self.digest()];
         }
+
         let is_less = |first: &Logged| {
             let bytes = self.logged_bytes - first.bytes_before;
             bytes
@@ -194,10 +197,12 @@ impl Own {
                 .next_if(|next| writer.add(&next.change.id, next.change.meta.as_ref(), bounds))
                 .is_some()
             {}
+
             let (count, run) = writer.end();
             if count == 0 {
                 break;
             }
+
             let rest = Rest::of(logged.peek().is_some(), runs.len() + 1 == runs_max);
             runs.push(Message::Changes {
                 from,
@@ -207,6 +212,7 @@ impl Own {
             });
             from += count;
         }
+
         runs
     }
 
@@ -228,10 +234,12 @@ impl Own {
                 unused: 0,
             },
         };
+
         let at = if frozen.version == version { at } else { 0 };
         let pieces = frozen.pieces(usize::try_from(at).unwrap_or(usize::MAX), bounds);
-        // Drop the snapshot after its last piece, so the next peer gets a fresh one. A peer in mid-transfer can
-        // continue if nothing has changed.
+
+        // Drop the snapshot after its last piece, so the next peer gets a fresh one. A peer in
+        // mid-transfer can continue if nothing has changed.
         let is_done = matches!(
             pieces.last(),
             None | Some(Message::Piece {
@@ -270,6 +278,7 @@ impl PinnedSnapshot {
             if taken == 0 && !is_last {
                 break;
             }
+
             pieces.push(Message::Piece {
                 version: self.version,
                 hash: self.hash,
@@ -280,6 +289,7 @@ impl PinnedSnapshot {
             });
             at += taken;
         }
+
         pieces
     }
 }

@@ -109,6 +109,7 @@ impl Replica {
             }
             Message::Wanted { .. } | Message::WholeWanted { .. } | Message::Channels(_) => return,
         }
+
         self.release_tells(out);
     }
 
@@ -128,6 +129,7 @@ impl Replica {
                 after: self.state.version(),
             },
         };
+
         match wanted {
             Message::Wanted { .. } => out.counts.asked_for_changes += 1,
             _ => out.counts.asked_for_all += 1,
@@ -154,16 +156,19 @@ impl Replica {
             self.ask_unless_asked(out);
             return;
         }
+
         let known = version - from;
         if known < part.count {
             let Ok(changes) = wire::read(&part.run, part.count, self.origin, bounds) else {
                 out.counts.malformed += 1;
                 return;
             };
+
             let known = usize::try_from(known).unwrap_or(usize::MAX);
             for change in changes.into_iter().skip(known) {
                 self.apply(change, bounds, out);
             }
+
             self.progressed = true;
             if self
                 .gathering
@@ -173,6 +178,7 @@ impl Replica {
                 self.gathering = None;
             }
         }
+
         match part.rest {
             Rest::Ask if self.asked => self.ask(out),
             Rest::Nothing if self.gathering.is_none() => self.asked = false,
@@ -187,6 +193,7 @@ impl Replica {
             self.state.skip();
             return;
         }
+
         let fits = change.meta.as_ref().is_none_or(|meta| {
             let freed = known.map_or(0, |known| entry_bytes(&change.id, known));
             self.state.len() < bounds.entries_max + usize::from(known.is_some())
@@ -198,6 +205,7 @@ impl Replica {
             self.state.apply(change);
             return;
         }
+
         self.incomplete = true;
         out.counts.entries_refused += 1;
         if known.is_some() {
@@ -247,6 +255,7 @@ impl Replica {
         if version < self.state.version() || (version == self.state.version() && !self.diverged) {
             return;
         }
+
         if self
             .gathering
             .as_ref()
@@ -262,6 +271,7 @@ impl Replica {
                 incomplete: false,
             });
         }
+
         let expected =
             |gathering: &&mut Gathering| gathering.version == version && gathering.at == at;
         let Some(gathering) = self.gathering.as_mut().filter(expected) else {
@@ -271,6 +281,7 @@ impl Replica {
             out.counts.malformed += 1;
             return;
         };
+
         for Change { id, meta } in entries {
             let Some(mut meta) = meta else { continue };
             // Share the allocation of an unchanged entry.
@@ -281,6 +292,7 @@ impl Replica {
             {
                 meta = known.clone();
             }
+
             if gathering.state.len() < bounds.entries_max
                 && gathering.state.bytes() + entry_bytes(&id, &meta) <= bounds.entries_bytes_max
             {
@@ -290,6 +302,7 @@ impl Replica {
                 out.counts.entries_refused += 1;
             }
         }
+
         gathering.at += part.count;
         self.progressed = true;
         match part.rest {
@@ -311,11 +324,13 @@ impl Replica {
         else {
             return;
         };
+
         if !incomplete && state.hash() != hash {
             out.counts.malformed += 1;
             self.asked = false;
             return;
         }
+
         state.set_version(version);
         // Where the replica and the writer differ at one version, the writer is right.
         out.changes.extend(if self.diverged {
@@ -323,8 +338,10 @@ impl Replica {
         } else {
             self.state.merge(state)
         });
+
         self.diverged = false;
         self.incomplete = incomplete;
+
         // Changes pushed during the transfer could not be applied, so request them.
         self.ask(out);
     }

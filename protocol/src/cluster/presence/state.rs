@@ -12,8 +12,8 @@ use crate::cluster::hash::hash;
 /// Approximate overhead per entry, excluding its strings: map slots, meta and reference counts.
 const ENTRY_BYTES: usize = 256;
 
-/// Identifies a node's entry. The field order sorts one connection's entries on several topics together, so their
-/// usually identical content is sent once.
+/// Identifies a node's entry. The field order sorts one connection's entries on several topics
+/// together, so their usually identical content is sent once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
     pub key: SmolStr,
@@ -105,8 +105,9 @@ impl State {
         }
     }
 
-    /// Adopts `other` if it is later by incarnation, then version, and returns the changes. Merging is commutative,
-    /// associative and idempotent because there is one writer: states with equal incarnation and version are identical.
+    /// Adopts `other` if it is later by incarnation, then version, and returns the changes. Merging
+    /// is commutative, associative and idempotent because there is one writer: states with equal
+    /// incarnation and version are identical.
     pub fn merge(&mut self, other: Self) -> Vec<Change> {
         if (other.incarnation, other.version) <= (self.incarnation, self.version) {
             return Vec::new();
@@ -124,6 +125,7 @@ impl State {
             id: id.clone(),
             meta: None,
         });
+
         let is_news = |(id, meta): &(&EntryId, &Arc<Meta>)| {
             self.entries
                 .get(*id)

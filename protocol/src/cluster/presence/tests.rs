@@ -71,10 +71,12 @@ impl Pair {
             counts: Counts::default(),
             messages: 0,
         };
+
         pair.nodes
             .iter_mut()
             .for_each(|node| node.record(std::iter::empty()));
         (0..entries).for_each(|n| pair.put(n));
+
         for (from, to) in [(0, 1), (1, 0)] {
             let name = pair.names[to].clone();
             pair.step(from, |node, out| node.up(&name, out));
@@ -97,6 +99,7 @@ impl Pair {
         act(&mut self.nodes[at], &mut out);
         under_way.extend(out.messages.drain(..).map(|(_, message)| (at, message)));
         self.note(at, out);
+
         while let Some((from, message)) = under_way.pop_front() {
             self.messages += 1;
             assert!(message.bytes() <= 64 + BOUNDS.piece_bytes_max);
@@ -120,6 +123,7 @@ impl Pair {
             sum.malformed += out.counts.malformed;
             sum.tells_refused += out.counts.tells_refused;
         }
+
         self.counts.too_large += out.counts.too_large;
     }
 
@@ -165,6 +169,7 @@ fn a_new_peer_gets_all_entries_and_then_changes() {
     pair.push();
     assert_eq!(pair.known(), pair.truth());
     assert_eq!(pair.messages, before + 1, "three changes are one message");
+
     let (_, taken) = pair.nodes[1]
         .of(&pair.names[0])
         .unwrap()
@@ -187,6 +192,7 @@ fn what_was_missed_comes_from_the_history_and_all_entries_where_it_does_not_reac
         pair.counts = Counts::default();
         pair.changes.clear();
         (0..missed).for_each(|n| pair.put(1_000 + n));
+
         // Pushed to nobody.
         pair.nodes[0].push(&mut Outcome::default());
         assert_ne!(pair.known(), pair.truth());
@@ -212,6 +218,7 @@ fn all_entries_are_those_of_now() {
     assert!(pair.counts.asked_for_changes > 0);
     (0..5).for_each(|n| pair.nodes[0].remove(id("t", &format!("k{n}"), n)));
     pair.push();
+
     let name = key_of("c", 1);
     let me = pair.names[0].clone();
     let mut third = Replicas::new(&name, bounds);
@@ -219,6 +226,7 @@ fn all_entries_are_those_of_now() {
     let mut out = Outcome::default();
     pair.nodes[0].up(&name, &mut Outcome::default());
     third.up(&me, &mut out);
+
     while let Some((to, message)) = out.messages.pop() {
         assert_eq!(to, me);
         let mut answer = Outcome::default();
@@ -228,13 +236,15 @@ fn all_entries_are_those_of_now() {
             .into_iter()
             .for_each(|(_, message)| third.receive(&me, message, &mut out));
     }
+
     assert_eq!(out.changes.len(), 95, "nobody comes who has gone already");
     assert_eq!(read(third.of(&me).unwrap()), pair.truth());
 }
 
 #[test]
 fn a_divergence_without_a_gap_is_found_and_mended() {
-    // The history does not reach back: a state of the writer is kept that is too old to mend what follows.
+    // The history does not reach back: a state of the writer is kept that is too old to mend what
+    // follows.
     let mut pair = Pair::new(
         Bounds {
             history_bytes_max: 3_000,
@@ -243,6 +253,7 @@ fn a_divergence_without_a_gap_is_found_and_mended() {
         50,
     );
     assert!(pair.counts.asked_for_all + pair.counts.asked_for_changes > 0);
+
     let name = pair.names[0].clone();
     // A change that the writer never made, and one it did that was left out.
     let forged = id("t", "forged", 1);
@@ -255,6 +266,7 @@ fn a_divergence_without_a_gap_is_found_and_mended() {
         rest: Rest::Nothing,
         run,
     };
+
     pair.nodes[1].receive(&name, message, &mut Outcome::default());
     pair.put(50);
     pair.nodes[0].push(&mut Outcome::default());
@@ -262,6 +274,7 @@ fn a_divergence_without_a_gap_is_found_and_mended() {
         pair.nodes[0].own().version(),
         pair.nodes[1].of(&name).unwrap().version()
     );
+
     assert_ne!(pair.known(), pair.truth());
     pair.digest();
     assert_eq!(pair.known(), pair.truth());
@@ -283,6 +296,7 @@ fn more_entries_than_may_be_are_refused_and_come_when_there_is_room() {
         before + 4,
         "nothing but digests: it does not ask again and again"
     );
+
     pair.changes.clear();
     (0..30)
         .step_by(2)
@@ -293,6 +307,7 @@ fn more_entries_than_may_be_are_refused_and_come_when_there_is_room() {
     assert_eq!(pair.known(), pair.truth());
     bounds.entries_max = 1_000;
     bounds.entries_bytes_max = 2_000;
+
     let pair = Pair::new(bounds, 30);
     let known = pair.nodes[1].of(&pair.names[0]).unwrap();
     assert!(
@@ -327,6 +342,7 @@ fn an_event_follows_the_change_before_it_and_is_not_kept_without_bound() {
     pair.push();
     assert_eq!(pair.tells.len(), 1);
     assert_eq!(pair.changes.len(), 2, "the change came before");
+
     // The change is lost, its event is not.
     pair.put(0);
     pair.nodes[0].push(&mut Outcome::default());
@@ -351,6 +367,7 @@ fn a_higher_incarnation_replaces_and_an_older_one_is_ignored() {
         2,
         "the new one learns at once where this one stands, and is asked"
     );
+
     for message in [
         Message::Digest {
             version: 9,
@@ -365,6 +382,7 @@ fn a_higher_incarnation_replaces_and_an_older_one_is_ignored() {
         pair.nodes[1].down(&key_of("a", 1), &mut out);
         assert!(out.messages.is_empty() && out.changes.is_empty());
     }
+
     assert!(pair.nodes[1].of(&key_of("a", 2)).is_some());
 }
 
@@ -377,12 +395,14 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
         n: u64,
         m: Option<Content<'a>>,
     }
+
     #[derive(Serialize)]
     struct Content<'a> {
         r: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         c: Option<Fields<'a>>,
     }
+
     #[derive(Serialize, Clone)]
     struct Fields<'a> {
         #[serde(serialize_with = "bytes")]
@@ -390,6 +410,7 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
         s: f64,
         b: i64,
     }
+
     fn bytes<S: serde::Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(text.as_bytes())
     }
@@ -398,12 +419,14 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
         s: 1.0,
         b: 1,
     };
+
     let put = |t, k, n, r, c| Put {
         t,
         k,
         n,
         m: Some(Content { r, c }),
     };
+
     let long = "x".repeat(256);
     let cases = [
         (put("t", "k", 1, "r", Some(good.clone())), true),
@@ -465,6 +488,7 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
             false,
         ),
     ];
+
     for (n, (put, fits)) in cases.into_iter().enumerate() {
         let mut run = rmp_serde::to_vec_named(&put).unwrap();
         for cut in [0, 1] {
@@ -484,6 +508,7 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
                 },
                 &mut out,
             );
+
             let taken = fits && cut == 0;
             assert_eq!(
                 out.counts.malformed,
@@ -516,6 +541,7 @@ fn equal_content_is_shared() {
         phx_ref: "r2".into(),
         ..(*first).clone()
     });
+
     pair.nodes[0].put(id("t", "k", 1), first);
     pair.nodes[0].put(id("u", "k", 2), second);
     let mut out = Outcome::default();
@@ -523,6 +549,7 @@ fn equal_content_is_shared() {
     assert!(out.messages[0].1.bytes() < 1_500);
     let name = pair.names[0].clone();
     pair.nodes[1].receive(&name, out.messages.remove(0).1, &mut Outcome::default());
+
     let known: Vec<_> = pair.nodes[1]
         .of(&name)
         .unwrap()
@@ -544,6 +571,7 @@ fn what_changes_is_encoded_once_for_all_peers() {
     (0..40).for_each(|n| pair.put(n));
     let mut out = Outcome::default();
     pair.nodes[0].push(&mut out);
+
     let places: std::collections::BTreeSet<*const u8> = out
         .messages
         .iter()
@@ -564,6 +592,7 @@ fn messages_travel_as_they_are() {
     let mut out = Outcome::default();
     pair.nodes[0].push(&mut out);
     assert_eq!(out.messages.len(), 2);
+
     for (_, message) in out.messages {
         let message = crate::cluster::Message::Presence(message);
         let bytes = message.encode().unwrap();
@@ -604,6 +633,7 @@ fn merged(mut left: Vec<State>, right: &[State]) -> Vec<State> {
         let before = state.clone();
         let mut told = state.clone();
         let changes = state.merge(other.clone());
+
         // The changes that a merge reports lead from the old state to the new.
         for Change { id, meta } in changes {
             match meta {
@@ -614,10 +644,12 @@ fn merged(mut left: Vec<State>, right: &[State]) -> Vec<State> {
                 }
             }
         }
+
         assert_eq!(read(&told), read(state), "from {before:?}");
         assert_eq!(told.hash(), state.hash());
         assert_eq!(told.bytes(), state.bytes());
     }
+
     left
 }
 
@@ -643,7 +675,8 @@ proptest! {
         prop_assert_eq!(merged(all.clone(), &b), all);
     }
 
-    /// Runs in any order, repeated and with some left out, then the answers to what is asked for: the writer's state.
+    /// Runs in any order, repeated and with some left out, then the answers to what is asked for:
+    /// the writer's state.
     #[test]
     fn runs_in_any_order_lead_to_the_state(
         life in life(),

@@ -152,6 +152,7 @@ pub(super) fn reserved_bytes(facts: &Facts) -> usize {
 pub(super) fn bytes_max_of(id: &EntryId, meta: &Meta) -> usize {
     /// Field names and headers, the numbers, and the two references.
     const REST: usize = 96 + 2 * REF_BYTES_MAX;
+
     /// A MessagePack string header.
     const HEAD: usize = 5;
     let capabilities: usize = meta
@@ -176,7 +177,8 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Adds a change, or returns `false` if the run would become too long. The first change always fits.
+    /// Adds a change, or returns `false` if the run would become too long. The first change always
+    /// fits.
     pub fn add(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>, bounds: &Bounds) -> bool {
         let before = self.out.len();
         let change = WireChange {
@@ -185,6 +187,7 @@ impl Writer {
             number: track_number(id.track),
             meta: meta.map(|meta| self.wire_meta(meta)),
         };
+
         // Writing to a Vec cannot fail, and MessagePack can represent all these types.
         let written =
             change.serialize(&mut rmp_serde::Serializer::new(&mut self.out).with_struct_map());
@@ -192,6 +195,7 @@ impl Writer {
             self.out.truncate(before);
             return false;
         }
+
         self.count += 1;
         if let Some(meta) = meta {
             self.last = Some(meta.clone());
@@ -213,6 +217,7 @@ impl Writer {
             base_price_micros: meta.facts.base_price.micros(),
             reserved: meta.facts.reserved.as_ref().map(said),
         });
+
         let phx_ref = meta.phx_ref.clone();
         let phx_ref_prev = meta.phx_ref_prev.clone();
         WireMeta {
@@ -267,6 +272,7 @@ pub(super) fn read(
         {
             return Err(Malformed);
         }
+
         let track = track_id(origin, change.number);
         let meta = match change.meta {
             None => None,
@@ -279,9 +285,11 @@ pub(super) fn read(
                 {
                     return Err(Malformed);
                 }
+
                 if let Some(content) = meta.content {
                     last = Some(content.check()?);
                 }
+
                 let (fields, facts) = last.clone().ok_or(Malformed)?;
                 let phx_ref = meta.phx_ref;
                 let phx_ref_prev = meta.phx_ref_prev;
@@ -294,6 +302,7 @@ pub(super) fn read(
                 }))
             }
         };
+
         // One connection's entries on several topics share their content and key.
         let key = match changes.last() {
             Some(before) if before.id.key == change.key => before.id.key.clone(),
@@ -308,6 +317,7 @@ pub(super) fn read(
             meta,
         });
     }
+
     Ok(changes)
 }
 
@@ -319,12 +329,14 @@ impl Content<'_> {
         if !is_object || !self.reputation.is_finite() {
             return Err(Malformed);
         }
+
         let base_price = Amount::from_micros(self.base_price_micros).ok_or(Malformed)?;
         let capabilities = self.capabilities.into_iter().map(Cow::into_owned).collect();
         let reserved = self
             .reserved
             .map(|(agent, owner, audience)| heard(agent, owner, audience))
             .transpose()?;
+
         let facts = Facts {
             capabilities,
             reputation: self.reputation,

@@ -1,4 +1,5 @@
-//! Tests two sessions over transports that lose, repeat, reorder and change, with resets and loss of state.
+//! Tests two sessions over transports that lose, repeat, reorder and change, with resets and loss
+//! of state.
 
 use std::collections::VecDeque;
 
@@ -72,20 +73,24 @@ fn many_messages_leave_in_one_frame_within_the_window() {
     for n in 0..100 {
         a.push(format!("message {n:03}").into(), 2).unwrap();
     }
+
     let mut frames = Vec::new();
     while let Some(out) = a.poll(0, RELIABLE) {
         frames.push(out);
     }
+
     let bytes: usize = frames.iter().map(|out| out.items.len()).sum();
     assert!(
         bytes <= BOUNDS.window_bytes_max && frames.len() < 5,
         "{bytes} bytes, {} frames",
         frames.len()
     );
+
     let mut got = Vec::new();
     for out in frames {
         got.extend(texts(b.receive(wire(&out)).items));
     }
+
     while got.len() < 100 {
         assert!(b.has_pending_ack());
         a.receive(wire(&b.bare()));
@@ -94,6 +99,7 @@ fn many_messages_leave_in_one_frame_within_the_window() {
             .expect("an acknowledgement opens the window");
         got.extend(texts(b.receive(wire(&out)).items));
     }
+
     let wanted: Vec<String> = (0..100).map(|n| format!("message {n:03}")).collect();
     assert_eq!(got, wanted);
 }
@@ -109,6 +115,7 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
         None,
         "a reliable carrier is trusted"
     );
+
     let again = a
         .poll(
             0,
@@ -131,6 +138,7 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
         ),
         None
     );
+
     assert!(
         a.poll(
             RETRY.first_ms,
@@ -141,6 +149,7 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
         )
         .is_some()
     );
+
     a.receive(wire(&b.bare()));
     assert_eq!((a.frames_in_flight(), a.waiting_bytes()), (0, 0));
     assert_eq!(
@@ -167,6 +176,7 @@ fn too_much_waiting_resets_both_sides_once_and_they_go_on() {
             break;
         }
     }
+
     assert_eq!(refused, Some(Refused::Reset));
     assert_eq!((a.waiting_bytes(), a.counts().resets), (0, 1));
     assert_eq!(a.counts().messages_dropped, 6);
@@ -179,6 +189,7 @@ fn too_much_waiting_resets_both_sides_once_and_they_go_on() {
         Received::default(),
         "nothing of the old generation gets in"
     );
+
     b.push("and back".into(), 2).unwrap();
     let received = a.receive(wire(&b.poll(0, RELIABLE).unwrap()));
     assert!(!received.reset);
@@ -195,6 +206,7 @@ fn a_side_that_forgot_makes_the_other_begin_anew() {
         !b.receive(wire(&a.bare())).reset,
         "a new side has nothing to lose"
     );
+
     assert!(a.receive(wire(&b.bare())).reset);
     a.push("two".into(), 2).unwrap();
     let received = b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
@@ -408,7 +420,8 @@ impl World {
                 }
             }
             Step::Switch { side } => {
-                // A connection that ends takes what was on it along, some of which may have arrived: both happen.
+                // A connection that ends takes what was on it along, some of which may have
+                // arrived: both happen.
                 if self.carriers[side].reliable && self.next_carrier.is_multiple_of(2) {
                     self.reliable[1 - side].clear();
                 }
@@ -433,6 +446,7 @@ impl World {
                 self.put(side, bare);
                 self.pump(side);
             }
+
             for to in 0..2 {
                 for frame in std::mem::take(&mut self.lossy[to]) {
                     self.sides[to].receive(frame);
@@ -445,7 +459,8 @@ impl World {
     }
 }
 
-/// Every generation that was received is the beginning of one that was sent, none is received twice, and order is kept.
+/// Every generation that was received is the beginning of one that was sent, none is received
+/// twice, and order is kept.
 fn check(from: &Side, to: &Side) {
     let mut searched = 0;
     for got in to.got.iter().filter(|got| !got.is_empty()) {
@@ -459,6 +474,7 @@ fn check(from: &Side, to: &Side) {
             .unwrap_or_else(|| panic!("{got:?} is not the beginning of any of {:?}", from.sent));
         searched = at + 1;
     }
+
     assert_eq!(
         to.got.last(),
         from.sent.last(),
@@ -495,8 +511,10 @@ fn an_acknowledgement_leaves_alone_before_half_of_what_may_be_under_way() {
         b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
         assert_eq!(b.must_ack_now(), n == half, "after {n} frames");
     }
+
     a.receive(wire(&b.bare()));
     assert!(!b.must_ack_now() && a.frames_in_flight() == 0);
+
     // And one message that fills the window does not wait for others.
     a.push(vec![0; BOUNDS.window_bytes_max].into(), 2).unwrap();
     b.receive(wire(&a.poll(0, RELIABLE).unwrap()));

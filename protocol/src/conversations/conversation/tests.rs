@@ -45,9 +45,11 @@ fn a_name_has_1_to_128_safe_characters_and_no_leading_dot() {
         client: CLIENT,
         external_client: None,
     };
+
     for name in ["a", "A-z_0.9:x@y", &"x".repeat(128)] {
         assert!(owner.conversation(name).is_ok(), "{name}");
     }
+
     for name in ["", ".a", "a b", "a/b", "é", &"x".repeat(129)] {
         assert_eq!(
             refusal(owner.conversation(name)),
@@ -95,6 +97,7 @@ fn a_turn_behind_an_open_one_cannot_be_claimed_before_it_begins() {
             .apply(&Event::Claim(WORKER, None), Timestamp::default(), 0)
             .is_err()
     );
+
     assert_eq!(conversation.end_turn(id(1)), Some(id(2)));
     apply(&mut second, Event::Signal(Signal::Begin));
     apply(&mut second, Event::Claim(WORKER, None));
@@ -179,6 +182,7 @@ fn queue_supersedes_the_running_turn_only_if_that_waits_for_the_person() {
                 Timestamp::from_unix_ms(60_000),
             )),
         );
+
         apply(&mut running, Event::Signal(signals[0].1.clone()));
         apply(&mut running, Event::Tick);
         assert_eq!(running.work.status(), status);
@@ -207,6 +211,7 @@ fn a_branch_supersedes_the_open_turns_that_it_does_not_follow_unless_it_says_rej
             admit(&conversation, IfBusy::Interrupt, previous).unwrap(),
             all
         );
+
         assert_eq!(
             refusal(admit(&conversation, IfBusy::Reject, previous)).0,
             ErrorCode::ConversationBusy
@@ -233,6 +238,7 @@ fn a_branch_becomes_the_head_at_the_depth_of_its_own_path() {
             depth: 2
         })
     );
+
     assert_eq!(entry_of(&mut conversation, 5, None).previous, None);
     assert_eq!(
         conversation.head,
@@ -255,6 +261,7 @@ fn a_context_is_only_for_a_turn_without_a_previous_one() {
         refusal(conversation.admit(&turn, conversation.head, 0, &Limits::default())),
         invalid_payload("context")
     );
+
     assert!(
         conversation
             .admit(&turn, None, 0, &Limits::default())
@@ -332,6 +339,7 @@ fn a_patch_keeps_omitted_fields_and_takes_a_version_even_if_the_clock_is_behind(
             Timestamp::from_unix_ms(9),
         )
         .unwrap();
+
     conversation
         .patch(
             &parsed(json!({ "title": "New" })),
@@ -339,6 +347,7 @@ fn a_patch_keeps_omitted_fields_and_takes_a_version_even_if_the_clock_is_behind(
             Timestamp::from_unix_ms(5),
         )
         .unwrap();
+
     let view = conversation.view();
     assert_eq!(view.title, "New");
     assert_eq!(value(view.metadata), json!({ "n": 1 }));

@@ -80,6 +80,7 @@ fn a_token_narrows_the_apps_targets_and_cannot_widen_them() {
             ..TaskRequest::default()
         })
     };
+
     assert_eq!(check("code"), Ok(()));
     assert_eq!(
         refusal(check("sales")),
@@ -152,6 +153,7 @@ fn a_star_stands_for_every_capability_but_for_no_agent() {
         refusal(user.check_target(&task)),
         (ErrorCode::Forbidden, "provider_agent_id".into())
     );
+
     assert_eq!(
         ada(json!({ "targets": [WORKER.agent] }), None).check_target(&task),
         Ok(())
@@ -169,6 +171,7 @@ fn the_default_target_is_the_apps_usual_one_or_the_users_only_one() {
         ada(json!({ "targets": ["*"] }), Some(&["code"])).default_target(),
         Some(("code".into(), None))
     );
+
     assert_eq!(
         ada(json!({ "targets": ["*"] }), None).default_target(),
         None
@@ -225,6 +228,7 @@ fn an_error_keeps_only_its_type_and_a_result_stays_as_it_is() {
         ))),
         json!({ "type": "quota", "message": "The answer could not be completed." })
     );
+
     assert_eq!(
         shown(Ending::cancelled(Some("secret"))),
         json!({ "type": "cancelled", "message": "The answer was stopped." })
@@ -247,6 +251,7 @@ fn a_providers_claims_become_tags() {
         Json::of(&tags.unwrap()).as_str(),
         r#"{"org":"7","plan":"pro"}"#
     );
+
     assert!(
         provider(json!({ "role": "roles" }))
             .tags_of(&claims)

@@ -97,6 +97,7 @@ fn an_end_users_context_keeps_only_the_text_of_user_and_assistant() {
         { "role": "assistant", "parts": [result] },
         { "role": "assistant", "parts": [result, text("Done.")] },
     ]);
+
     let kept = |is_trusted| {
         read(json!({ "message": "hi", "context": context }), is_trusted).unwrap()["context"].clone()
     };
@@ -139,6 +140,7 @@ fn a_title_has_at_most_200_characters_and_metadata_4_kib() {
         refusal(check(json!({ "title": "é".repeat(201) }))),
         invalid_payload("title")
     );
+
     assert_eq!(
         refusal(check(json!({ "metadata": "x".repeat(4_095) }))).1,
         "metadata"

@@ -1,8 +1,9 @@
 //! The difference between two JSON texts.
 //!
-//! A delta is a series of *edits*. Each has three little-endian `u64` and then its new bytes: how many new bytes there are,
-//! and the start and length of the piece of the base that follows them. Equal pieces are found as a line diff finds them,
-//! with commas for line ends, so long strings such as images cost no work for each byte.
+//! A delta is a series of *edits*. Each has three little-endian `u64` and then its new bytes: how
+//! many new bytes there are, and the start and length of the piece of the base that follows them.
+//! Equal pieces are found as a line diff finds them, with commas for line ends, so long strings
+//! such as images cost no work for each byte.
 
 use std::collections::HashMap;
 
@@ -26,6 +27,7 @@ pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
         let Some(&found) = places.get(key_at(text, comma)) else {
             continue;
         };
+
         let before = common_end(&base[..found], &text[done..comma]);
         let length = before + common_start(&base[found..], &text[comma..]);
         if length >= COPY_BYTES_MIN {
@@ -39,6 +41,7 @@ pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
             at = done;
         }
     }
+
     let end = common_end(base, &text[done..]);
     push_edit(
         &mut delta,
@@ -77,7 +80,8 @@ fn take_number(delta: &mut &[u8]) -> Option<usize> {
         .ok()
 }
 
-/// Where keys first stand in the base, from `at` on. They do not overlap, which bounds their number.
+/// Where keys first stand in the base, from `at` on. They do not overlap, which bounds their
+/// number.
 fn places_of_keys(base: &[u8], mut at: usize) -> HashMap<&[u8], usize> {
     let mut places = HashMap::new();
     while let Some(comma) = next_comma(base, at) {

@@ -47,7 +47,8 @@ fn message(number: usize) -> String {
     format!(r#"{{"role":"assistant","kind":"response","content":"{text}{text}"}}"#)
 }
 
-/// The bytes that are stored if each turn keeps a counter, its newest `window` messages, and a second growing list.
+/// The bytes that are stored if each turn keeps a counter, its newest `window` messages, and a
+/// second growing list.
 fn stored_bytes(turns: usize, window: usize) -> (usize, Path) {
     let messages: Vec<String> = (0..turns).map(message).collect();
     let notes: Vec<String> = (turns..2 * turns).map(message).collect();
@@ -59,6 +60,7 @@ fn stored_bytes(turns: usize, window: usize) -> (usize, Path) {
             r#"{{"turn":{turn},"messages":[{messages}],"notes":[{notes}],"upto":{turn}}}"#
         ));
     }
+
     (path.bytes(), path)
 }
 
@@ -82,6 +84,7 @@ fn a_read_takes_few_rows_however_many_turns_there_are() {
         state += &message(turn);
         path.keep(&state);
     }
+
     assert!(path.longest_chain <= 64, "{}", path.longest_chain);
     assert!(
         path.bytes() < 4 * state.len(),
@@ -129,6 +132,7 @@ fn only_the_present_attempt_may_keep_a_state() {
     record.attempt = 2;
     record.workers = vec![worker];
     task.queue = Some(record);
+
     let code = |task: &Task, agent, attempt| {
         check_worker(task, agent, attempt)
             .err()
@@ -149,6 +153,7 @@ fn only_the_present_attempt_may_keep_a_state() {
         ),
         Some(ErrorCode::ClaimLost)
     );
+
     let ended = Task {
         status: TaskStatus::Completed,
         ..task

@@ -14,7 +14,8 @@ fn message_id(place: u8) -> MessageId {
     MessageId::from_bytes([place; 16])
 }
 
-/// The follow-up of a turn that was sent [`MESSAGES`] and completed after taking those at these places.
+/// The follow-up of a turn that was sent [`MESSAGES`] and completed after taking those at these
+/// places.
 fn follow_up(task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
     follow_up_by(&SenderTerms::default(), task, taken, funds)
 }
@@ -31,6 +32,7 @@ fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64)
             content: content.into(),
             inserted_at: Timestamp::default(),
         };
+
         let by = Authority {
             respondent: Respondent::Client,
             forwarded: Vec::new(),
@@ -40,6 +42,7 @@ fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64)
             Event::Message(Box::new(note), by, Box::new(sender.clone())),
         );
     }
+
     let parts = taken
         .iter()
         .map(|place| Part::new(PartKind::Message).with("id", &message_id(*place)))
@@ -50,6 +53,7 @@ fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64)
         parts,
         balance: Amount::default(),
     };
+
     apply(
         &mut job,
         Event::Call(WORKER, None, Act::Complete(Json::null())),
@@ -83,6 +87,7 @@ fn untaken_messages_become_one_turn_for_any_worker_with_the_same_options() {
         &mut 0,
     )
     .unwrap();
+
     assert_eq!(value(&next.input)["text"], "left\n\ntoo");
     assert_eq!(value(&next.input)["options"], json!({ "model": "m" }));
     assert_eq!(next.status, TaskStatus::Pending);

@@ -48,6 +48,7 @@ fn a_turn_that_is_created_and_stopped_at_once_has_two_changes_and_only_the_secon
         let view = TurnView::of(job.task().unwrap(), Vec::new()).as_of(change);
         json!({ "version": version, "status": view.status, "error": view.error })
     };
+
     let expected = [
         json!({ "version": 1, "status": "pending", "error": null }),
         json!({ "version": 2, "status": "cancelled", "error": { "type": "cancelled" } }),

@@ -1,4 +1,5 @@
-//! A task's output as artifacts. Text is the artifact `answer`; a relayed part goes back into the artifact it came from.
+//! A task's output as artifacts. Text is the artifact `answer`; a relayed part goes back into the
+//! artifact it came from.
 
 use std::collections::HashMap;
 
@@ -26,7 +27,8 @@ pub(super) struct Artifact<'a> {
     pub parts: Vec<&'a Part>,
 }
 
-/// The id of the artifact that a relayed part came in, and whether the part replaces what that artifact had.
+/// The id of the artifact that a relayed part came in, and whether the part replaces what that
+/// artifact had.
 pub(in crate::doors) fn artifact_of(part: &Part) -> Option<(String, bool)> {
     let extra = A2A.extra(part);
     Some((extra.string("artifactId")?, extra.is(REPLACES)))
@@ -43,6 +45,7 @@ pub(super) fn head_of(part: &Part) -> Option<Object> {
         }
         _ => return None,
     };
+
     Some(if extra.string("artifactId").is_some() {
         extra.only(OF_ARTIFACT)
     } else {
@@ -72,6 +75,7 @@ pub(super) fn artifacts(parts: &[Part]) -> Vec<Artifact<'_>> {
             }),
         }
     }
+
     all
 }
 

@@ -20,6 +20,7 @@ fn skill(name: &str, schemas: &[InputSchema]) -> Object {
     else {
         return skill;
     };
+
     let description = format!(
         "Takes tasks for {name}. Send JSON, as a data part or as text, that fits {}",
         schema.as_str()
@@ -39,8 +40,8 @@ fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
     ])
 }
 
-/// The door's card. Unless everybody may see the agent, the card only repeats the target, and so reveals nothing but the
-/// `schemas` that its reader may see.
+/// The door's card. Unless everybody may see the agent, the card only repeats the target, and so
+/// reveals nothing but the `schemas` that its reader may see.
 #[must_use]
 pub fn card(target: &str, url: &str, public: Option<&Agent>, schemas: &[InputSchema]) -> Object {
     let name = public.map_or(target, |agent| &agent.name);
@@ -93,6 +94,7 @@ impl Interface {
             .into_iter()
             .find(is_ours)
             .unwrap_or_default();
+
         Self {
             url: interface.string("url"),
             tenant: interface

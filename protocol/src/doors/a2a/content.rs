@@ -20,6 +20,7 @@ pub(super) fn in_camel_case(sent: &Object) -> Object {
                     .chain(letters),
             );
         }
+
         all.with_nullable(&name, Some(value))
     })
 }
@@ -36,6 +37,7 @@ pub(super) fn read_part(sent: &Object, extra: Object) -> Result<Part, Refusal> {
             media_type.as_deref().unwrap_or("application/octet-stream")
         )
     };
+
     let (part, own): (_, &[&str]) = if let Some(text) = sent.optional("text")? {
         (Part::of_text(text), &["metadata", "mediaType", "filename"])
     } else if let Some(url) = sent.optional("url")?.or(sent.optional("raw")?.map(inline)) {

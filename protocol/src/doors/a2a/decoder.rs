@@ -1,7 +1,8 @@
 //! Sends a turn's message or answer to a server, and reads its task's events as parts.
 //!
-//! The server keeps the history. Once the server has a message, the relay writes the id of the server's task as a `raw`
-//! part, and a step. A later attempt then follows that task instead of sending the message again.
+//! The server keeps the history. Once the server has a message, the relay writes the id of the
+//! server's task as a `raw` part, and a step. A later attempt then follows that task instead of
+//! sending the message again.
 
 use std::collections::{HashMap, HashSet};
 
@@ -67,6 +68,7 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
             );
         }
     };
+
     // A server may have chosen a context of its own.
     let all = claimed
         .earlier
@@ -78,13 +80,16 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
             .string("contextId")
             .filter(|id| !id.is_empty())
     });
+
     let ids = object! {
         "messageId": format!("{}-{}", claimed.turn.id, last.map_or(0, seq_of)),
         "contextId": context.as_ref().unwrap_or(&claimed.thread),
         "taskId": task,
     };
     let options = claimed.options(A2A, &[]);
-    // Only the output modes are passed on: a push configuration would have the server call an address of the user's choice.
+
+    // Only the output modes are passed on: a push configuration would have the server call an
+    // address of the user's choice.
     let configuration = options
         .object("configuration")
         .only(&["acceptedOutputModes"])
@@ -124,10 +129,11 @@ struct TaskDecoder {
     artifacts: HashMap<String, Written>,
     /// The ids of the status messages that the stream has.
     said: HashSet<String>,
-    /// The number in the newest text's id. It starts at the last seq, so no earlier attempt has used a later number.
+    /// The number in the newest text's id. It starts at the last seq, so no earlier attempt has
+    /// used a later number.
     count: usize,
-    /// A waiting status in the first event after an answer. The server may be showing its task as it was before that
-    /// answer, so the status counts only if no event follows.
+    /// A waiting status in the first event after an answer. The server may be showing its task as
+    /// it was before that answer, so the status counts only if no event follows.
     stale_status: Option<Object>,
 }
 
@@ -142,7 +148,8 @@ impl Written {
             .extend((part.kind != PartKind::Text).then(|| fingerprint_of(part)));
     }
 
-    /// What a whole artifact has beyond the written parts; `None` if the artifact does not begin with those parts.
+    /// What a whole artifact has beyond the written parts; `None` if the artifact does not begin
+    /// with those parts.
     fn rest_of(&self, whole: &[Part]) -> Option<Vec<Part>> {
         let mut text = self.text.as_str();
         let mut others = self.others.iter();
@@ -163,6 +170,7 @@ impl Written {
                 );
             }
         }
+
         (text.is_empty() && others.next().is_none()).then_some(rest)
     }
 }
@@ -179,6 +187,7 @@ impl TaskDecoder {
             count: usize::try_from(last_seq).unwrap_or_default(),
             ..Self::default()
         };
+
         for artifact in artifacts(parts) {
             let written = decoder
                 .artifacts
@@ -186,6 +195,7 @@ impl TaskDecoder {
                 .or_default();
             artifact.parts.iter().for_each(|part| written.add(part));
         }
+
         decoder
     }
 
@@ -214,6 +224,7 @@ impl TaskDecoder {
             .iter()
             .map(|part| read_part(part, artifact.only(OF_ARTIFACT)))
             .collect::<Result<_, _>>()?;
+
         let mut replaces = false;
         if !update.is("append") {
             match written.rest_of(&new) {
@@ -221,16 +232,19 @@ impl TaskDecoder {
                 None => (*written, replaces) = (Written::default(), true),
             }
         }
+
         let count = new.len();
         for (place, mut part) in new.into_iter().enumerate() {
             written.add(&part);
             let fields = A2A.extra(&part).object("part");
+
             // A task that is followed again may list each chunk so far as a part of its own.
             let may_join = place == 0 || !self.has_sent;
             let open = written
                 .open
                 .take()
                 .filter(|(_, open)| may_join && *open == fields);
+
             if part.kind == PartKind::Text {
                 self.count += usize::from(open.is_none());
                 part = part.with(
@@ -241,6 +255,7 @@ impl TaskDecoder {
                         .0,
                 );
             }
+
             let is_last = update.is("lastChunk") && place + 1 == count;
             let extra = A2A
                 .extra(&part)
@@ -248,6 +263,7 @@ impl TaskDecoder {
                 .with("lastChunk", &is_last.then_some(true));
             parts.push(A2A.with_extra(part, extra));
         }
+
         Ok(())
     }
 
@@ -267,6 +283,7 @@ impl TaskDecoder {
             .iter()
             .map(|part| read_part(part, extra.clone()))
             .collect::<Result<_, _>>()?;
+
         let text =
             Some(said.iter().map(Part::text).collect::<String>()).filter(|text| !text.is_empty());
         let failed = |kind| {
@@ -280,6 +297,7 @@ impl TaskDecoder {
                 }),
             ))
         };
+
         Ok(match state {
             State::Rejected => Some(failed(REJECTED)),
             State::Failed | State::Canceled => Some(failed("server_error")),
@@ -302,6 +320,7 @@ impl TaskDecoder {
                         .artifacts
                         .values()
                         .any(|written| Some(&written.text) == text.as_ref());
+
                 // Some servers echo the user's message here.
                 let is_news = !is_repeated && message.text("role") != "ROLE_USER";
                 if is_news && repeats_artifact {
@@ -310,6 +329,7 @@ impl TaskDecoder {
                 } else if is_news {
                     parts.extend(said.into_iter().map(separate));
                 }
+
                 (state == State::Completed).then_some(Outcome::Completed(None))
             }
         })
@@ -337,6 +357,7 @@ impl TaskDecoder {
             }
             outcome => return Ok(outcome),
         }
+
         Ok(None)
     }
 
@@ -347,6 +368,7 @@ impl TaskDecoder {
         {
             return Outcome::NotStreamed;
         }
+
         let retry = error.text("message") == INTERRUPTED;
         Outcome::Failed(Failure {
             retry,
@@ -364,12 +386,14 @@ impl Decoder for TaskDecoder {
         if let Some(error) = event.optional("error")? {
             return Ok(Some(self.error(&error)));
         }
+
         let result = in_camel_case(&event.required("result")?);
         let payload = |name| {
             result
                 .optional::<Object>(name)
                 .map(|payload| payload.as_ref().map(in_camel_case))
         };
+
         self.stale_status = None;
         if let Some(update) = payload("artifactUpdate")? {
             self.note_task(
@@ -393,6 +417,7 @@ impl Decoder for TaskDecoder {
                     .unless_empty()
                     .map(|context| A2A.raw(&context)),
             );
+
             let artifact = message
                 .only(&["parts", "metadata"])
                 .with("artifactId", "answer")

@@ -40,7 +40,8 @@ pub struct TaskEncoder {
 
 struct Text {
     sent: usize,
-    /// The part's `extra` at the last update. `head` and `fields` were read from it, and hold until it changes.
+    /// The part's `extra` at the last update. `head` and `fields` were read from it, and hold until
+    /// it changes.
     extra: Option<Json>,
     head: Object,
     fields: Object,
@@ -145,6 +146,7 @@ impl TaskEncoder {
             text = rest;
             position.append = true;
         }
+
         events.push(self.update(head, fields.clone().with("text", text), position));
     }
 
@@ -162,7 +164,8 @@ impl TaskEncoder {
         }
     }
 
-    /// Ends the open artifacts. The last update replaces its artifact with the whole, since Google's ADK keeps no other.
+    /// Ends the open artifacts. The last update replaces its artifact with the whole, since
+    /// Google's ADK keeps no other.
     fn end_artifacts(&self, parts: &[Part], events: &mut Vec<Object>) {
         for artifact in artifacts(parts) {
             if artifact
@@ -172,6 +175,7 @@ impl TaskEncoder {
             {
                 continue;
             }
+
             let whole = artifact
                 .head
                 .clone()
@@ -184,6 +188,7 @@ impl TaskEncoder {
                 events.push(self.update(&artifact.head, object! { "text": "" }, position));
                 continue;
             }
+
             let update = object! { "artifact": whole, "append": false, "lastChunk": true }
                 .or(self.view.ids());
             events.push(response(
@@ -203,6 +208,7 @@ impl TaskEncoder {
         else {
             return false;
         };
+
         let delta = unsent(part.text(), &mut text.sent);
         if let Some(text) = self.texts.get(&seq).filter(|_| !delta.is_empty()) {
             self.text_updates(
@@ -216,6 +222,7 @@ impl TaskEncoder {
                 events,
             );
         }
+
         true
     }
 
@@ -227,6 +234,7 @@ impl TaskEncoder {
         } else {
             part.kind != PartKind::Text
         };
+
         let position = Position {
             append: !is_first && !replaces,
             is_last: ends_artifact(part, &extra),
@@ -234,6 +242,7 @@ impl TaskEncoder {
         if part.kind != PartKind::Text {
             return events.extend(write_part(part).map(|part| self.update(&head, part, position)));
         }
+
         let mut sent = self.texts.get(&seq_of(part)).map_or(0, |text| text.sent);
         let fields = own_fields(part);
         self.text_updates(
@@ -243,6 +252,7 @@ impl TaskEncoder {
             position,
             events,
         );
+
         self.texts.insert(
             seq_of(part),
             Text {
@@ -260,11 +270,13 @@ impl Encoder for TaskEncoder {
         for (part, head) in parts.iter().filter_map(|part| Some((part, head_of(part)?))) {
             self.artifact_part(part, head, true, &mut Vec::new());
         }
+
         self.last_seq = parts.last().map_or(0, seq_of);
         if is_all && self.at_wait == Flow::Continue {
             self.asked = open_questions(parts);
             self.is_working = false;
         }
+
         let task = self
             .view
             .with_status(parts, self.view.waiting(parts, &self.asked));
@@ -273,6 +285,7 @@ impl Encoder for TaskEncoder {
         if task.bytes() <= TASK_BYTES_MAX {
             return events.push(response(&self.request, &object! { "task": task }));
         }
+
         events.push(response(
             &self.request,
             &object! { "task": task.without(&["artifacts", "history"]) },
@@ -287,13 +300,16 @@ impl Encoder for TaskEncoder {
             self.asked
                 .retain(|question| part.string("question").as_ref() != Some(&question.id));
         }
+
         let working = || object! { "state": State::Working.as_str() };
         if self.asked.is_empty() && !std::mem::replace(&mut self.is_working, true) {
             events.push(self.status(&working()));
         }
+
         if self.token(part, events) {
             return;
         }
+
         let is_new = seq_of(part) > self.last_seq;
         self.last_seq = self.last_seq.max(seq_of(part));
         let extra = A2A.extra(part);
@@ -313,6 +329,7 @@ impl Encoder for TaskEncoder {
             .iter()
             .map(|artifact| (artifact.head.string("artifactId"), artifact))
             .collect();
+
         for changed in artifacts(discarded) {
             // An artifact can neither be removed nor be without parts.
             let rest = kept
@@ -320,6 +337,7 @@ impl Encoder for TaskEncoder {
                 .map_or_else(|| vec![object! { "text": "" }], |rest| rest.written_parts());
             self.replace(&changed.head, rest, events);
         }
+
         Flow::Continue
     }
 

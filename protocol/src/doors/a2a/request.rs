@@ -61,7 +61,8 @@ pub struct ListCall {
     pub with_artifacts: bool,
 }
 
-/// Reads a call. Also returns the call's id as the client wrote it, since an error has to repeat that id too.
+/// Reads a call. Also returns the call's id as the client wrote it, since an error has to repeat
+/// that id too.
 pub fn read(
     body: &[u8],
     content_type: &str,
@@ -74,6 +75,7 @@ pub fn read(
         .map(|envelope| envelope.json("id"))
         .ok()
         .filter(|id| !b"{[tf".contains(&id.as_bytes()[0]));
+
     let call = match envelope {
         _ if !content_type.is_empty() && !content_type.ends_with("json") => {
             Err(CONTENT_TYPE_NOT_SUPPORTED.saying("the Content-Type must be application/json"))
@@ -138,6 +140,7 @@ impl SendCall {
         if configuration.has("taskPushNotificationConfig") {
             return Err(no_push());
         }
+
         let parts: Vec<Part> = sent
             .list("parts")?
             .iter()
@@ -146,6 +149,7 @@ impl SendCall {
         if parts.is_empty() {
             return Err(invalid("message.parts", "must not be empty").into());
         }
+
         let id =
             given(&sent, "messageId")?.ok_or_else(|| invalid("message.messageId", "is missing"))?;
         let extra = A2A.wrap(sent.without(&["messageId", "contextId", "taskId", "role", "parts"]));
@@ -154,6 +158,7 @@ impl SendCall {
             Some(true) => Reply::AtOnce,
             _ => Reply::AtEndOrWait,
         };
+
         let for_worker = configuration.only(&["acceptedOutputModes"]).unless_empty();
         Ok(Self {
             task: given(&sent, "taskId")?,
@@ -199,7 +204,8 @@ impl SendCall {
             .any(|part| part.kind == PartKind::File)
     }
 
-    /// Whether the same message has answered before. A retry of that message must not answer the next question too.
+    /// Whether the same message has answered before. A retry of that message must not answer the
+    /// next question too.
     #[must_use]
     pub fn is_repeated(&self, parts: &[Part]) -> bool {
         let mut answers = parts.iter().filter(|part| part.kind == PartKind::Answer);
@@ -211,7 +217,8 @@ impl SendCall {
             .only(&["messageId", "parts", "metadata", "extensions"])
     }
 
-    /// The message as answers. The list is empty if no question is open, and the message then steers.
+    /// The message as answers. The list is empty if no question is open, and the message then
+    /// steers.
     pub fn answers(
         &self,
         open: &[Question],
@@ -229,6 +236,7 @@ impl SendCall {
         let Some(question) = first_for(open, respondent) else {
             return Ok(Vec::new());
         };
+
         // Google's ADK marks what the person has typed, and adds what other agents have said since.
         let is_typed = |part: &&Part| own_fields(part).object("metadata").is("is_user_input");
         let has_marks = self.message.parts.iter().any(|part| is_typed(&part));
@@ -239,6 +247,7 @@ impl SendCall {
             .filter(|part| !has_marks || is_typed(part))
             .map(Part::text)
             .collect();
+
         let given = match data().next().filter(|_| text.is_empty()) {
             Some(data) => data_answer(question, &response_in(data, &self.message.parts)),
             None => typed_answer(question, &text),
@@ -257,6 +266,7 @@ fn response_in(data: &Json, parts: &[Part]) -> Json {
     if !parts.iter().any(is_response) {
         return data.clone();
     }
+
     let call = Object::of(Some(data));
     let response = call.object("response");
     let result = response
@@ -269,6 +279,7 @@ fn data_answer(question: &Question, data: &Json) -> Answer {
     if question.takes(data) {
         return answer(question, data);
     }
+
     let fields = Object::of(Some(data));
     match fields
         .get("approved")
@@ -296,6 +307,7 @@ fn typed_answer(question: &Question, text: &str) -> Answer {
     {
         return answer(question, &decision);
     }
+
     match serde_json::from_str::<Json>(text) {
         Ok(data) if is_approval => data_answer(question, &data),
         _ => text_answer(question, text),
@@ -308,6 +320,7 @@ impl ListCall {
         if !(1..=PAGE_SIZE_MAX).contains(&page_size) {
             return Err(invalid("pageSize", "must be from 1 to 100"));
         }
+
         // The JavaScript client sends `UNRECOGNIZED` if it is given no state.
         let state = params.get("status").filter(|state| {
             !["0", "\"TASK_STATE_UNSPECIFIED\"", "\"UNRECOGNIZED\""].contains(&state.as_str())

@@ -122,6 +122,7 @@ impl TaskView {
         .next()
         .as_ref()
         .map(write_message);
+
         let history_length = history_length.unwrap_or(usize::MAX);
         Self {
             id,
@@ -168,12 +169,14 @@ impl TaskView {
         let Some(first) = open.first() else {
             return object! { "state": self.running.as_str() };
         };
+
         let relayed = A2A.fields_in(first.extra.as_ref()).object("message");
         let mut said = relayed.objects("parts");
         said.extend(
             said.is_empty()
                 .then(|| object! { "text": prompts(open, parts) }),
         );
+
         let questions: Vec<Question> = open
             .iter()
             .map(|question| Question {
@@ -190,12 +193,14 @@ impl TaskView {
             .iter()
             .filter(|part| A2A.extra(part).text(STATUS) == State::Completed.as_str())
             .collect();
+
         // A relayed server's last message is a `raw` part if it only repeats an artifact.
         let repeated = parts
             .last()
             .and_then(|last| A2A.event(last))
             .unwrap_or_default()
             .object("message");
+
         let said = match ending.status {
             TaskStatus::Failed => vec![object! { "text": failure(ending).1 }],
             _ if last_words.is_empty() => repeated.objects("parts"),
@@ -215,6 +220,7 @@ impl TaskView {
                     .with("parts", &artifact.written_parts())
             })
             .collect();
+
         let answers = parts
             .iter()
             .filter(|part| part.kind == PartKind::Answer)
@@ -225,6 +231,7 @@ impl TaskView {
             .cloned()
             .chain(answers)
             .chain(self.steering.iter().cloned());
+
         let history: Vec<Object> = history.map(|message| self.ids().or(message)).collect();
         let history = &history[history.len().saturating_sub(self.history_length)..];
         object! {

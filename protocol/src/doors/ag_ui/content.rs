@@ -24,6 +24,7 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
             item.without(&["text"]),
         ));
     }
+
     let source = match kind.as_str() {
         // The form before 1.0.
         "binary" if item.has("data") => item
@@ -36,6 +37,7 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
             .with("value", &item.get("url")),
         _ => item.object("source"),
     };
+
     let url = match (&*source.kind(), source.string("value")) {
         ("url", Some(url)) => url,
         ("data", Some(data)) => format!("data:{};base64,{data}", source.text("mimeType")),
@@ -51,12 +53,15 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
             }
         )
     });
+
     let extra = if kind == "binary" {
         Object::default()
     } else {
         item.without(&["source"])
     };
-    // AG-UI 1.0 has no field for a file's name. assistant-ui and CopilotKit both put it into the metadata.
+
+    // AG-UI 1.0 has no field for a file's name. assistant-ui and CopilotKit both put it into the
+    // metadata.
     let name = item
         .string("filename")
         .or_else(|| item.object("metadata").string("filename"));
@@ -95,6 +100,7 @@ fn write_item(part: &Part) -> Option<Object> {
                     object! { "type": "url", "value": url, "mimeType": (!media_type.ends_with('*')).then_some(&media_type) }
                 }
             };
+
             let kind = MEDIA[..3]
                 .iter()
                 .find(|kind| media_type.starts_with(**kind))

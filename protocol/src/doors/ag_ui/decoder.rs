@@ -15,8 +15,8 @@ use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome, tool_que
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
 
-/// The fields that are dropped from every event. They would keep deltas from being joined, and some servers put a whole
-/// model response into each `rawEvent`.
+/// The fields that are dropped from every event. They would keep deltas from being joined, and some
+/// servers put a whole model response into each `rawEvent`.
 const OF_TRANSPORT: &[&str] = &["timestamp", "rawEvent"];
 /// The fields of an event that a part holds itself, and that therefore stay out of its `extra`.
 const OF_PARTS: &[&str] = &[
@@ -38,6 +38,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     {
         call.text = Some(whole_arguments(call.text()).into());
     }
+
     let messages = for_model(&history);
     let turns = claimed.earlier.iter().chain([&claimed.turn]);
     let changes = if claimed.forbids("state") {
@@ -49,12 +50,14 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     } else {
         state::events_of(turns)
     };
+
     let options =
         langgraph::with_answer(claimed.options(AG_UI, REQUEST_FIELDS), &claimed.turn.parts);
     let run_id = uuid::Builder::from_random_bytes(id_of(&[
         claimed.turn.id.as_bytes(),
         &claimed.attempt.to_be_bytes(),
     ]));
+
     let body = object! {
         "threadId": claimed.thread,
         "runId": run_id.into_uuid().to_string(),
@@ -62,6 +65,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
         "state": state::apply(&changes),
         "resume": Some(resume(&claimed.turn.parts)).filter(|entries| !entries.is_empty()),
     };
+
     let usual = object! { "tools": [(); 0], "context": [(); 0], "forwardedProps": Object::default(), "protocolVersion": "1.0" };
     let open_calls = open_calls(&claimed.turn.parts);
     let decoder = RunDecoder {
@@ -98,6 +102,7 @@ fn for_model(history: &[Message]) -> Vec<Object> {
         }
         is_before_user = role == "user" || is_before_user && role == "reasoning";
     }
+
     let answers: HashSet<&str> = history.iter().map(Message::id).collect();
     let is_unnamed = |message: &Object| {
         let id = message.text("id");
@@ -107,6 +112,7 @@ fn for_model(history: &[Message]) -> Vec<Object> {
                 .is_some_and(|(answer, _)| answers.contains(answer));
         is_ours && message.text("role") == "assistant" && !message.has("subagentRunId")
     };
+
     let neighbours = messages.chunk_by(|message, next| {
         !message.has("toolCalls") && is_unnamed(message) && is_unnamed(next)
     });
@@ -125,6 +131,7 @@ fn resume(parts: &[Part]) -> Vec<Object> {
             question.kind != QuestionKind::Tool && langgraph::event(question).is_none()
         })
         .collect();
+
     let since = parts
         .iter()
         .rposition(|part| part.kind != PartKind::Answer)
@@ -137,6 +144,7 @@ fn resume(parts: &[Part]) -> Vec<Object> {
             .fields_in(question.extra.as_ref())
             .string("id")
             .unwrap_or_else(|| question.id.clone());
+
         let sent = AG_UI.extra(answer).only(&["status", "payload", "metadata"]);
         let is_approval = question.kind == QuestionKind::Approval;
         let entry = match answer.get("value") {
@@ -217,6 +225,7 @@ impl RunDecoder {
             self.tools.insert(id.clone(), name);
             self.open_calls.push(id.clone());
         }
+
         self.seen_message_ids.insert(id.clone());
         parts.push(AG_UI.with_extra(first, extra));
         self.open.push(Open {
@@ -248,6 +257,7 @@ impl RunDecoder {
         {
             return Ok(());
         }
+
         let is_meant = |open: &Open| {
             open.part.kind == kind && id.as_ref().map_or(open.is_chunked, |id| *id == open.id)
         };
@@ -264,6 +274,7 @@ impl RunDecoder {
                 ));
             }
         };
+
         let delta: Option<String> = if matches!(stage, "CONTENT" | "ARGS") {
             Some(event.required("delta")?)
         } else {
@@ -281,6 +292,7 @@ impl RunDecoder {
                     .or_default()
                     .push_str(&delta);
             }
+
             // After a snapshot, a text goes on in a new part.
             let id = (kind != PartKind::ToolCall && !std::mem::replace(&mut open.has_text, true))
                 .then_some(&open.id);
@@ -290,10 +302,12 @@ impl RunDecoder {
                 metadata.with("messageId", &id),
             ));
         }
+
         Ok(())
     }
 
-    /// Ends what the chunks of this event's agent have written. The chunks of parallel calls may alternate.
+    /// Ends what the chunks of this event's agent have written. The chunks of parallel calls may
+    /// alternate.
     fn end_chunked(&mut self, event: &Object, keeps_calls: bool, parts: &mut Vec<Part>) {
         let has_ended = |open: &mut Open| {
             open.is_chunked
@@ -314,6 +328,7 @@ impl RunDecoder {
         self.earlier_calls.retain(|earlier| *earlier != call);
         self.has_results = true;
         self.has_text = false;
+
         let result = Part::new(PartKind::ToolResult)
             .with("call", &call)
             .with("output", &message.json("content"));
@@ -324,7 +339,8 @@ impl RunDecoder {
         Ok(())
     }
 
-    /// Some servers put results, or their whole answer, only into a snapshot. Other doors need that content as parts.
+    /// Some servers put results, or their whole answer, only into a snapshot. Other doors need that
+    /// content as parts.
     fn snapshot(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
         for open in self
             .open
@@ -335,11 +351,13 @@ impl RunDecoder {
                 std::mem::take(&mut open.has_text).then(|| open.part.clone().with("done", &true)),
             );
         }
+
         let messages = event.list("messages")?;
         let since = messages
             .iter()
             .rposition(|message| message.text("role") == "user")
             .map_or(0, |place| place + 1);
+
         // A text that was streamed may have another id in the snapshot.
         let has_streamed = self.has_text;
         for message in &messages[since..] {
@@ -366,7 +384,9 @@ impl RunDecoder {
                 _ => {}
             }
         }
-        // An end user reads every part, and a server repeats the backend's instructions in its snapshot.
+
+        // An end user reads every part, and a server repeats the backend's instructions in its
+        // snapshot.
         let is_shown = |message: &&Object| {
             !self.is_of_end_user || !INSTRUCTIONS.contains(&&*message.text("role"))
         };
@@ -385,6 +405,7 @@ impl RunDecoder {
             parts.extend(usage_of_failed(event));
             return Ok(Outcome::Failed(Failure::cut_call()));
         }
+
         parts.extend(
             self.open
                 .drain(..)
@@ -400,6 +421,7 @@ impl RunDecoder {
                 "the AG-UI server cancelled its run before the answer was complete",
             )));
         }
+
         let interrupts = outcome.list("interrupts")?;
         if let Some(question) = self
             .langgraph_question
@@ -408,6 +430,7 @@ impl RunDecoder {
         {
             return Ok(Outcome::Asking(vec![question]));
         }
+
         let named: Vec<String> = outcome
             .json("pendingToolCallIds")
             .parse()
@@ -425,6 +448,7 @@ impl RunDecoder {
                         .all(|interrupt| interrupt.text("toolCallId") != **call)
             }
         };
+
         let mut questions: Vec<Question> =
             interrupts.iter().map(question).collect::<Result<_, _>>()?;
         questions.extend(
@@ -433,6 +457,7 @@ impl RunDecoder {
                 .filter(is_for_client)
                 .map(|call| tool_question(call)),
         );
+
         Ok(if questions.is_empty() {
             Outcome::Completed(event.get("result").cloned())
         } else {
@@ -475,6 +500,7 @@ fn sub_agent(stage: &str, event: &Object) -> Result<Part, Refusal> {
         .with_some("name", event.string("name"))
         .with_some("parent", event.string("parentSubagentRunId"))
         .with_some("done", (stage != "STARTED").then_some(true));
+
     Ok(AG_UI.with_extra(
         part,
         event.without(&["type", "subagentRunId", "name", "parentSubagentRunId"]),
@@ -538,6 +564,7 @@ impl Decoder for RunDecoder {
             }
             _ => parts.push(AG_UI.raw(event)),
         }
+
         Ok(None)
     }
 

@@ -33,6 +33,7 @@ pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
     let mut messages = Messages::default();
     let mut writer = Writer::new(&task.to_string(), run.earlier_calls().collect());
     messages.apply_all(&writer.all(parts));
+
     let list = messages.list();
     let last = list
         .iter()
@@ -41,7 +42,9 @@ pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
         run.answer_messages()
             .any(|message| message.get("id") == last.get("id"))
     });
-    // CopilotKit adds a person's decision as the result of the call that it is about, which would hide the tool's.
+
+    // CopilotKit adds a person's decision as the result of the call that it is about, which would
+    // hide the tool's.
     let approved = open
         .iter()
         .filter(|question| question.kind == QuestionKind::Approval)
@@ -58,7 +61,8 @@ pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
 pub struct RunEncoder {
     /// `threadId` and `runId`.
     ids: Object,
-    /// Whether the client may already have some of the output. Such a client gets a snapshot: events would double its text.
+    /// Whether the client may already have some of the output. Such a client gets a snapshot:
+    /// events would double its text.
     joins: bool,
     respondent: Respondent,
     task: String,
@@ -72,7 +76,8 @@ pub struct RunEncoder {
     reasoning: BTreeSet<String>,
     /// The ids of the answer's messages that the client has sent.
     known: HashSet<String>,
-    /// Whether the client has asked for all of the newest message as events. It may act on a call each time that it gets one.
+    /// Whether the client has asked for all of the newest message as events. It may act on a call
+    /// each time that it gets one.
     pub replays: bool,
     /// From a restart to the next attempt's first message.
     retraction: Option<Box<Retraction>>,
@@ -118,7 +123,8 @@ impl RunEncoder {
         }
     }
 
-    /// Counts the output so far as sent. Returns the events of that output, and the starts of what is still open.
+    /// Counts the output so far as sent. Returns the events of that output, and the starts of what
+    /// is still open.
     fn take_over(&mut self, parts: &[Part]) -> (Vec<Object>, Vec<Object>) {
         self.writer = Writer::new(&self.task, std::mem::take(&mut self.writer.earlier_calls));
         let mut spans = Spans::default();
@@ -133,6 +139,7 @@ impl RunEncoder {
             .map(|event| (event.string("toolCallId"), event))
             .collect();
         let mut starts = Vec::new();
+
         for start in spans.into_starts() {
             // The first arguments after a start replace those that the client has.
             let whole = arguments.get(&start.string("toolCallId")).copied().cloned();
@@ -166,6 +173,7 @@ impl RunEncoder {
             }
             _ => {}
         }
+
         // A snapshot without any reasoning leaves the client's in place.
         if list
             .iter()
@@ -177,6 +185,7 @@ impl RunEncoder {
                     .map(|id| object! { "id": id, "role": "reasoning", "content": "" }),
             );
         }
+
         let drops_activity = occasion == Occasion::TakesBack { has_activity: true };
         let owns_activity = object! { "@ag-ui/client": Object::default().with_nullable("authoritativeActivityTypes", None) };
         events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": drops_activity.then_some(owns_activity) });
@@ -192,7 +201,8 @@ impl RunEncoder {
         messages
     }
 
-    /// `is_lost`: the discarded parts were the newest, so a client may take them for the message that is being written.
+    /// `is_lost`: the discarded parts were the newest, so a client may take them for the message
+    /// that is being written.
     fn take_back(
         &mut self,
         kept: &[Part],
@@ -274,8 +284,8 @@ impl RunEncoder {
     }
 }
 
-/// A handler's return value is private once the handler has streamed text. A relayed AG-UI server's result is meant for
-/// the client.
+/// A handler's return value is private once the handler has streamed text. A relayed AG-UI server's
+/// result is meant for the client.
 fn shows_result(parts: &[Part], result: &Json) -> bool {
     let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
     // Without streamed text, the fold has added a result that is a string as the text.
@@ -309,6 +319,7 @@ impl Encoder for RunEncoder {
             .chain([own])
             .flat_map(Turn::into_messages)
             .collect();
+
         self.writer.earlier_calls = self
             .history
             .iter()
@@ -339,6 +350,7 @@ impl Encoder for RunEncoder {
                 .iter_mut()
                 .for_each(|event| *event = event.without(&["error"]));
         }
+
         for event in written
             .into_iter()
             .filter_map(|event| self.spans.admit(event))
@@ -371,6 +383,7 @@ impl Encoder for RunEncoder {
         let expiries: HashMap<_, _> = expiries.collect();
         let mut interrupts = Vec::new();
         let mut pending = Vec::new();
+
         for question in open
             .iter()
             .filter(|question| question.admits(self.respondent))
@@ -380,6 +393,7 @@ impl Encoder for RunEncoder {
                 events.extend(self.joins.then_some(event));
                 continue;
             }
+
             match own_call(question)
                 .filter(|_| question.kind == QuestionKind::Tool)
                 .and_then(|call| self.writer.open_call_id(call))
@@ -389,12 +403,14 @@ impl Encoder for RunEncoder {
                     .push(self.interrupt(question, expiries.get(&question.id).copied().flatten())),
             }
         }
+
         if open
             .iter()
             .any(|question| !question.admits(self.respondent))
         {
             events.push(object! { "type": "CUSTOM", "name": "waiting", "value": object! { "for": "owner" } });
         }
+
         let outcome = match interrupts.is_empty() {
             true => object! { "type": "success", "pendingToolCallIds": pending },
             false => object! { "type": "interrupt", "interrupts": interrupts },

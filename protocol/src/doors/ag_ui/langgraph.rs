@@ -1,4 +1,5 @@
-//! LangGraph's own form of an interrupt: a `CUSTOM` event asks, and `forwardedProps.command.resume` answers.
+//! LangGraph's own form of an interrupt: a `CUSTOM` event asks, and `forwardedProps.command.resume`
+//! answers.
 
 use super::AG_UI;
 use crate::base::json::Json;
@@ -47,6 +48,7 @@ pub(super) fn with_answer(options: Object, parts: &[Part]) -> Object {
     else {
         return options;
     };
+
     let forwarded = options.object("forwardedProps");
     let command = object! { "resume": answer.get("value") }.or(forwarded.object("command"));
     options.with("forwardedProps", &forwarded.with("command", &command))

@@ -1,4 +1,5 @@
-//! History as AG-UI's messages. An answer is built from its events, so joining gives a client the same messages as following.
+//! History as AG-UI's messages. An answer is built from its events, so joining gives a client the
+//! same messages as following.
 
 use std::collections::{HashMap, HashSet};
 
@@ -52,13 +53,15 @@ impl Messages {
                 }
             }
         }
+
         messages
     }
 
     fn add_answer(&mut self, answer: &Message, earlier_calls: &mut HashSet<String>) {
         let mut writer = Writer::new(answer.id(), std::mem::take(earlier_calls));
         let events = match &answer.parts[..] {
-            // An end user's context keeps only a message's text, so the text gets the message's id back.
+            // An end user's context keeps only a message's text, so the text gets the message's id
+            // back.
             [only]
                 if answer.task.is_none()
                     && only.kind == PartKind::Text
@@ -78,6 +81,7 @@ impl Messages {
         let last_snapshot = events
             .iter()
             .rposition(|event| event.kind() == "MESSAGES_SNAPSHOT");
+
         for (place, event) in events.iter().enumerate() {
             if Some(place) == last_snapshot {
                 self.replace(event.objects("messages"));
@@ -118,6 +122,7 @@ impl Messages {
                 .enumerate()
                 .map(|(own, call)| (call.text("id").into(), (place, own))),
         );
+
         self.places.insert(message.text("id").into(), place);
         let (text, results, patches) = Default::default();
         self.entries.push(Entry {
@@ -150,6 +155,7 @@ impl Messages {
                 .or(event.only(&["subagentRunId", "metadata"]))
                 .with("id", &id)
         };
+
         match &*event.kind() {
             "TEXT_MESSAGE_START" | "REASONING_MESSAGE_START" if is_new => {
                 _ = self.push(message(&["role", "name"]).with("content", ""))
@@ -194,6 +200,7 @@ impl Messages {
             "ACTIVITY_DELTA" => self.message(&id)?.patches.push(event.clone()),
             _ => {}
         }
+
         Some(())
     }
 
@@ -215,6 +222,7 @@ impl Messages {
                 )
             }
         };
+
         let function = object! { "name": start.get("toolCallName"), "arguments": "" };
         let calls = &mut self.entries[place].calls;
         self.calls.insert(id.to_string(), (place, calls.len()));
@@ -225,7 +233,8 @@ impl Messages {
     }
 
     fn add_result(&mut self, result: Object) {
-        // An end user chooses a result's id, so a result replaces only a message about the same call.
+        // An end user chooses a result's id, so a result replaces only a message about the same
+        // call.
         if let Some(earlier) = self
             .message(&result.text("id"))
             .filter(|earlier| earlier.message.get("toolCallId") == result.get("toolCallId"))
@@ -233,6 +242,7 @@ impl Messages {
             earlier.message = result;
             return;
         }
+
         let caller = self
             .calls
             .get(&*result.text("toolCallId"))
@@ -244,7 +254,8 @@ impl Messages {
         }
     }
 
-    /// A server's snapshot replaces all messages. Reasoning, activity and instructions stay if the snapshot has none of that role.
+    /// A server's snapshot replaces all messages. Reasoning, activity and instructions stay if the
+    /// snapshot has none of that role.
     fn replace(&mut self, snapshot: Vec<Object>) {
         let lacks = |role: &&str| snapshot.iter().all(|message| message.text("role") != *role);
         let preserved: Vec<&str> = ["reasoning", "activity"]
@@ -252,6 +263,7 @@ impl Messages {
             .chain(INSTRUCTIONS)
             .filter(lacks)
             .collect();
+
         let mut by_id: HashMap<String, &Object> = snapshot
             .iter()
             .map(|message| (message.text("id").into(), message))
@@ -264,12 +276,14 @@ impl Messages {
                 None => {}
             }
         }
+
         for message in snapshot
             .iter()
             .filter(|message| by_id.contains_key(&*message.text("id")))
         {
             self.push(message.clone());
         }
+
         earlier
             .patches()
             .filter(|_| preserved.contains(&"activity"))

@@ -1,14 +1,15 @@
 //! The newest message of a run that is joined, as events after the snapshot.
 //!
-//! assistant-ui builds the message that a run writes from that run's events alone. Without them it would show only what
-//! comes after the join, and have no call for an approval to be about.
+//! assistant-ui builds the message that a run writes from that run's events alone. Without them it
+//! would show only what comes after the join, and have no call for an approval to be about.
 
 use std::collections::HashSet;
 
 use crate::doors::object::{Object, object};
 
-/// Moves the text of the newest message, and of the reasoning around it, from a snapshot's `list` into the returned events.
-/// These begin with the other `starts`. A message with an id in `known` stays whole, since assistant-ui would not take it again.
+/// Moves the text of the newest message, and of the reasoning around it, from a snapshot's `list`
+/// into the returned events. These begin with the other `starts`. A message with an id in `known`
+/// stays whole, since assistant-ui would not take it again.
 pub(super) fn replay_newest(
     list: &mut [Object],
     mut starts: Vec<Object>,
@@ -33,6 +34,7 @@ pub(super) fn replay_newest(
         }
         false => newest + 1,
     };
+
     let mut events = Vec::new();
     let mut calls = HashSet::new();
     for message in list[from..].iter_mut().filter(|message| is_wanted(message)) {
@@ -56,10 +58,12 @@ pub(super) fn replay_newest(
             _ => {}
         }
     }
+
     starts.into_iter().chain(events).collect()
 }
 
-/// Removes the starts that begin with `sort` and have `id` in `field`. Returns whether there was one.
+/// Removes the starts that begin with `sort` and have `id` in `field`. Returns whether there was
+/// one.
 fn take_start(starts: &mut Vec<Object>, sort: &str, field: &str, id: &str) -> bool {
     let count = starts.len();
     starts.retain(|start| !(start.kind().starts_with(sort) && start.text(field) == id));
@@ -71,6 +75,7 @@ fn move_text(sort: &str, message: &mut Object, starts: &mut Vec<Object>, events:
     let Some(text) = message.string("content").filter(|text| !text.is_empty()) else {
         return;
     };
+
     let event =
         |stage: &str| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id };
     let is_open = take_start(starts, &format!("{sort}_MESSAGE_"), "messageId", &id);
@@ -80,7 +85,8 @@ fn move_text(sort: &str, message: &mut Object, starts: &mut Vec<Object>, events:
     message.set("content", "");
 }
 
-/// The call stays in the snapshot too, since the first arguments after a start replace those that a client has.
+/// The call stays in the snapshot too, since the first arguments after a start replace those that a
+/// client has.
 fn copy_call(call: &Object, message: &Object, starts: &mut Vec<Object>, events: &mut Vec<Object>) {
     let id = call.string("id").unwrap_or_default();
     let function = call.object("function");
@@ -89,6 +95,7 @@ fn copy_call(call: &Object, message: &Object, starts: &mut Vec<Object>, events: 
     let names =
         object! { "toolCallName": function.get("name"), "parentMessageId": message.get("id") };
     events.push(event("START").or(names));
+
     let arguments = function
         .string("arguments")
         .filter(|arguments| !arguments.is_empty());

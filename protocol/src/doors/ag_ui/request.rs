@@ -33,11 +33,13 @@ impl Run {
             messages: body.list("messages")?,
             resume: body.list("resume")?,
         };
+
         for (place, message) in run.messages.iter().enumerate() {
             message
                 .required::<String>("role")
                 .map_err(|refusal| in_message(refusal, place))?;
         }
+
         for (place, entry) in run.resume.iter().enumerate() {
             for field in ["interruptId", "status"] {
                 entry
@@ -45,6 +47,7 @@ impl Run {
                     .map_err(|refusal| refusal.named(format!("resume[{place}].{field}")))?;
             }
         }
+
         Ok(run)
     }
 
@@ -98,8 +101,8 @@ impl Run {
         !self.resume.is_empty() || langgraph::answer_in(&self.options).is_some()
     }
 
-    /// Whether the run cancels every interrupt. A page does so when a person writes instead of answering, since the client
-    /// takes no new message while an interrupt is open.
+    /// Whether the run cancels every interrupt. A page does so when a person writes instead of
+    /// answering, since the client takes no new message while an interrupt is open.
     #[must_use]
     pub fn cancels_all(&self) -> bool {
         self.resume
@@ -136,6 +139,7 @@ impl Run {
         {
             return Some(answer(question, &value));
         }
+
         let Some(entry) = self
             .resume
             .iter()
@@ -143,6 +147,7 @@ impl Run {
         else {
             return self.tool_answer(question);
         };
+
         let given = match question.kind {
             QuestionKind::Approval => Answer {
                 reason: entry.object("payload").string("reason"),
@@ -151,6 +156,7 @@ impl Run {
             _ if entry.text("status") == "resolved" => answer(question, &entry.json("payload")),
             _ => error_answer(question, "cancelled"),
         };
+
         Some(Answer {
             extra: AG_UI.wrap(entry.clone()),
             ..given
@@ -175,6 +181,7 @@ impl Run {
             Some(error) => error_answer(question, &error),
             None => answer(question, &message.json("content")),
         };
+
         Some(Answer {
             extra: AG_UI.wrap(result_extra(message)),
             ..given
@@ -182,7 +189,8 @@ impl Run {
     }
 }
 
-/// Whether a message begins a turn. A steering message has the user's role too, but is part of an answer.
+/// Whether a message begins a turn. A steering message has the user's role too, but is part of an
+/// answer.
 fn is_of_user(message: &Object) -> bool {
     let is_steering = |(_, rest): (TaskId, &str)| {
         rest.strip_prefix('-')
@@ -210,6 +218,7 @@ pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
             sent.only(&["name", "metadata"]).with("messageId", &id),
         )
     };
+
     let parts = match role.as_str() {
         "assistant" => {
             let calls = sent
@@ -244,6 +253,7 @@ pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
         "activity" => Vec::new(),
         _ => content::read(sent)?,
     };
+
     let extra = AG_UI
         .wrap(sent.without(&["id", "role", "content"]))
         .filter(|_| role != "assistant");

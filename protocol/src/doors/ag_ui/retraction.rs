@@ -1,7 +1,8 @@
 //! The second snapshot that takes a lost worker's output back.
 //!
-//! assistant-ui keeps the message that a run is writing, whatever a snapshot says, and lets go of it only when a text with
-//! another id starts. So the snapshot of a restart is sent again after the start of the next message.
+//! assistant-ui keeps the message that a run is writing, whatever a snapshot says, and lets go of
+//! it only when a text with another id starts. So the snapshot of a restart is sent again after the
+//! start of the next message.
 
 use std::collections::HashSet;
 
@@ -18,7 +19,8 @@ pub(super) struct Retraction {
 }
 
 impl Retraction {
-    /// Writes an event. Returns whether it has begun a message, so that the snapshot was written too.
+    /// Writes an event. Returns whether it has begun a message, so that the snapshot was written
+    /// too.
     pub fn write(&mut self, event: Object, events: &mut Vec<Object>) -> bool {
         let is_text = event.kind() == "TEXT_MESSAGE_START";
         let id = match &*event.kind() {
@@ -34,10 +36,12 @@ impl Retraction {
             events.push(event);
             return false;
         };
+
         // A relayed server may give its second answer the id of its first.
         if self.discarded.contains(&id) {
             self.write_alone(events);
         }
+
         if is_text {
             self.messages.append(&event);
             events.push(event);
@@ -50,10 +54,12 @@ impl Retraction {
             );
             events.push(event);
         }
+
         true
     }
 
-    /// Writes the snapshot although no message begins. It follows an empty text, and takes that back too.
+    /// Writes the snapshot although no message begins. It follows an empty text, and takes that
+    /// back too.
     pub fn write_alone(&self, events: &mut Vec<Object>) {
         events.extend(empty_text(&self.unused_id));
         self.snapshot(None, events);

@@ -1,5 +1,5 @@
-//! What a run has opened. The client throws at a second start, at an end without its start, and at the run's end while
-//! anything is open.
+//! What a run has opened. The client throws at a second start, at an end without its start, and at
+//! the run's end while anything is open.
 
 use std::collections::{HashMap, HashSet};
 
@@ -48,6 +48,7 @@ impl Spans {
         else {
             return Some(event);
         };
+
         let name = event.string(field)?;
         let key = (
             start,
@@ -58,6 +59,7 @@ impl Spans {
                 String::new()
             },
         );
+
         if kind != start {
             let span = self.open.get_mut(&key)?;
             span.depth -= 1;
@@ -65,12 +67,14 @@ impl Spans {
                 .then(|| self.open.remove(&key))
                 .and(Some(event));
         }
+
         let has_parent = self
             .sub_agents
             .contains(&*event.text("parentSubagentRunId"));
         if field == SUB_AGENT && !self.sub_agents.insert(key.1.clone()) {
             return None;
         }
+
         let event = event.filter(|name| has_parent || name != "parentSubagentRunId");
         self.count += 1;
         let end = event.only(&[field, SUB_AGENT]).with("type", end);

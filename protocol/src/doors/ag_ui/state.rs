@@ -1,4 +1,5 @@
-//! The state that a page and its agent share. A turn begins with the state in its options, and its events change it.
+//! The state that a page and its agent share. A turn begins with the state in its options, and its
+//! events change it.
 
 use serde_json::Value;
 
@@ -13,7 +14,8 @@ const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The events that give a client a turn's state.
 pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
-    // An answer at this door has replaced the options, and their new state includes the earlier events.
+    // An answer at this door has replaced the options, and their new state includes the earlier
+    // events.
     let since = parts
         .iter()
         .rposition(|part| part.kind == PartKind::Answer && !AG_UI.extra(part).is_empty());
@@ -21,6 +23,7 @@ pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
         .fields_in(options)
         .get("state")
         .map(|state| object! { "type": "STATE_SNAPSHOT", "snapshot": state });
+
     let changes = parts[since.unwrap_or(0)..]
         .iter()
         .filter_map(|part| AG_UI.event(part));
@@ -30,7 +33,8 @@ pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
         .collect()
 }
 
-/// The events that give a client the state after several turns. A turn from another door inherits the state before it.
+/// The events that give a client the state after several turns. A turn from another door inherits
+/// the state before it.
 pub(super) fn events_of<'a>(turns: impl Iterator<Item = &'a Turn>) -> Vec<Object> {
     from_last_snapshot(
         turns
@@ -61,6 +65,7 @@ pub(super) fn apply(events: &[Object]) -> Json {
     if deltas.is_empty() {
         return first.json("snapshot");
     }
+
     let state = first.json("snapshot").parse().unwrap_or_default();
     // A patch that does not fit is skipped, as the client does.
     Json::of(&deltas.iter().fold(state, |state: Value, delta| {

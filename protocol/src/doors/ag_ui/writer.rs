@@ -11,7 +11,8 @@ use crate::doors::questions::{ClientCalls, result_text};
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::fingerprint;
 
-/// Prefixes of the event types that no `raw` part may have, since the client throws if such an event is out of place.
+/// Prefixes of the event types that no `raw` part may have, since the client throws if such an
+/// event is out of place.
 const STRUCTURAL: &[&str] = &[
     "RUN_",
     "TEXT_MESSAGE_",
@@ -21,8 +22,8 @@ const STRUCTURAL: &[&str] = &[
     "THINKING_",
 ];
 
-/// Joins a call's id and a unique suffix if a model has used that id before. The client would otherwise overwrite the
-/// earlier call.
+/// Joins a call's id and a unique suffix if a model has used that id before. The client would
+/// otherwise overwrite the earlier call.
 pub(super) const REUSED: &str = "_reused_";
 
 /// A text, reasoning or call that has started and not ended.
@@ -54,7 +55,8 @@ pub(super) struct Writer {
     /// The ids of the calls in the thread's earlier answers.
     pub earlier_calls: HashSet<String>,
     of_clients: ClientCalls,
-    /// The id of the assistant's message that the next call belongs to, and the sub-agent that wrote that message.
+    /// The id of the assistant's message that the next call belongs to, and the sub-agent that
+    /// wrote that message.
     caller: Option<(String, Option<Json>)>,
 }
 
@@ -100,6 +102,7 @@ impl Writer {
                     .and_then(|seq| Some(self.texts.remove(&seq)?.end)),
             );
         }
+
         if part.kind.ends_text() {
             events.extend(
                 std::mem::take(&mut self.texts)
@@ -108,6 +111,7 @@ impl Writer {
             );
             self.caller = None;
         }
+
         let custom = |name| {
             object! { "type": "CUSTOM", "name": name, "subagentRunId": part.get("parent") }
                 .or(AG_UI.extra(part))
@@ -155,6 +159,7 @@ impl Writer {
                 PartKind::Message => ("TEXT", "user"),
                 _ => ("TEXT", "assistant"),
             };
+
             let id = self.message_id(part);
             let event = |stage| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id, "subagentRunId": part.get("parent") };
             events.push(event("START").with("role", role).or(extra));
@@ -169,6 +174,7 @@ impl Writer {
             self.unnamed_text = part.get("id").is_none().then_some(seq);
             self.caller = (part.kind == PartKind::Text).then(|| (id, part.get("parent").cloned()));
         }
+
         grow(&mut self.texts, part, events);
     }
 
@@ -182,6 +188,7 @@ impl Writer {
                 Some(call) => call.seq != seq && call.result_id.is_some(),
                 None => self.earlier_calls.contains(&id),
             };
+
             // A relayed AG-UI server needs its own ids back.
             if is_reused && AG_UI.extra(part).is_empty() {
                 self.calls.remove(&id);
@@ -190,6 +197,7 @@ impl Writer {
                     fingerprint(&Json::of(&self.message_id(part))) as u32
                 );
             }
+
             let parent_message = if self.calls.contains_key(&id) {
                 None
             } else {
@@ -201,6 +209,7 @@ impl Writer {
                 ids,
                 result_id: None,
             });
+
             call.seq = seq;
             let event = |stage| call.ids.clone().with("type", &format!("TOOL_CALL_{stage}"));
             let name = part.string("name").unwrap_or_else(|| "tool".into());
@@ -210,6 +219,7 @@ impl Writer {
                     .with("parentMessageId", &parent_message)
                     .or(AG_UI.extra(part)),
             );
+
             self.inputs.insert(
                 seq,
                 Open {
@@ -219,6 +229,7 @@ impl Writer {
                 },
             );
         }
+
         grow(&mut self.inputs, part, events);
     }
 
@@ -240,6 +251,7 @@ impl Writer {
         let Some(call) = result.string("call").and_then(|id| self.calls.get_mut(&id)) else {
             return;
         };
+
         self.caller = None;
         events.extend(self.inputs.remove(&call.seq).map(|open| open.end));
         let extra = AG_UI.extra(result).only(&["content", "error", "metadata"]);
@@ -264,10 +276,12 @@ fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
     let Some(open) = all.get_mut(&seq_of(part)) else {
         return;
     };
+
     let delta = unsent(part.text(), &mut open.sent);
     if !delta.is_empty() {
         events.push(open.content.clone().with("delta", delta));
     }
+
     if part.is("done") {
         events.extend(
             all.remove(&seq_of(part))
@@ -276,7 +290,8 @@ fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
     }
 }
 
-/// Writes a sub-agent's status. Its start is written each time, since `Spans` drops a repeated start.
+/// Writes a sub-agent's status. Its start is written each time, since `Spans` drops a repeated
+/// start.
 fn sub_agent(part: &Part, events: &mut Vec<Object>) {
     let extra = AG_UI.extra(part);
     let event = |kind| object! { "type": kind, "subagentRunId": part.get("id") };
@@ -287,6 +302,7 @@ fn sub_agent(part: &Part, events: &mut Vec<Object>) {
             .with("parentSubagentRunId", &part.get("parent"))
             .or(of_start),
     );
+
     match part.string("status").unwrap_or_default().as_str() {
         status @ ("failed" | "cancelled") => {
             events.push(

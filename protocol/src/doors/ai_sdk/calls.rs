@@ -9,8 +9,8 @@ use crate::doors::questions::error_text;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
 
-/// The id of the call that stands for a question. The task's id makes it unique, since `addToolOutput` answers the first
-/// call with a given id in the whole chat.
+/// The id of the call that stands for a question. The task's id makes it unique, since
+/// `addToolOutput` answers the first call with a given id in the whole chat.
 pub(super) fn question_call_id(task: impl std::fmt::Display, question: &Question) -> String {
     format!("{task}:{}", question.id)
 }
@@ -35,7 +35,8 @@ pub(super) struct Call {
     pub seq: u64,
     /// The fields of the call's `tool-input-start` and `tool-input-available`.
     fields: Object,
-    /// The arguments so far, including those that an earlier response sent. `leave_to_worker` sends them again.
+    /// The arguments so far, including those that an earlier response sent. `leave_to_worker` sends
+    /// them again.
     arguments: String,
     /// The input as the server's schema has completed it.
     validated: Option<Json>,
@@ -56,6 +57,7 @@ impl Call {
             has_result: false,
         };
         call.take_fields(part);
+
         // Early versions of the client take `providerMetadata` only with the whole input.
         events.push(
             call.fields
@@ -121,8 +123,8 @@ impl Call {
         }
     }
 
-    /// Tells the client not to wait for this call's result. The client posts an answer only once every call of the step
-    /// has a result.
+    /// Tells the client not to wait for this call's result. The client posts an answer only once
+    /// every call of the step has a result.
     pub fn leave_to_worker(&mut self, events: &mut Vec<Object>) {
         self.fields = std::mem::take(&mut self.fields).with("providerExecuted", &true);
         self.is_complete = false;
@@ -151,7 +153,8 @@ pub(super) fn result_event(result: &Part) -> Object {
     }
 }
 
-/// Has no `reason`, unless a relayed server has sent one: before 6.0.231 and 7.0.32, the client throws at that field.
+/// Has no `reason`, unless a relayed server has sent one: before 6.0.231 and 7.0.32, the client
+/// throws at that field.
 pub(super) fn approval_request(question: &Question, call: &str) -> Object {
     let event =
         object! { "type": "tool-approval-request", "approvalId": question.id, "toolCallId": call };

@@ -1,5 +1,5 @@
-//! The client's copy of the message that it continues, so that the encoder sends no part twice. The seq of the wait is
-//! not enough for that: a worker may go on writing while its task waits.
+//! The client's copy of the message that it continues, so that the encoder sends no part twice. The
+//! seq of the wait is not enough for that: a worker may go on writing while its task waits.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -14,22 +14,26 @@ use crate::tasks::record::questions::fingerprint;
 
 #[derive(Default)]
 pub(super) struct ClientCopy {
-    /// The seq of the last wait that the client has answered. The client has received every part up to that wait, even
-    /// if its request leaves some out.
+    /// The seq of the last wait that the client has answered. The client has received every part up
+    /// to that wait, even if its request leaves some out.
     pub wait_seq: u64,
-    /// The copy's parts that the encoder has not matched yet, in order under each key: a text's length, or else 0.
+    /// The copy's parts that the encoder has not matched yet, in order under each key: a text's
+    /// length, or else 0.
     lengths: HashMap<String, VecDeque<usize>>,
     /// The copy's tool parts, by the ids of their calls.
     calls: HashMap<String, Object>,
     /// The calls in the copy's last step whose input may still grow.
     pub streaming: HashSet<String>,
-    /// Whether a restart has discarded the text of the copy's last step, so that the client has to reset that step.
+    /// Whether a restart has discarded the text of the copy's last step, so that the client has to
+    /// reset that step.
     pub is_stale: bool,
-    /// Whether a call in the copy's last step waits for the person. The client then does not post again by itself.
+    /// Whether a call in the copy's last step waits for the person. The client then does not post
+    /// again by itself.
     pub is_waiting: bool,
 }
 
-/// The key by which a part is matched. Data with an id is replaced in place, so its content is in its key.
+/// The key by which a part is matched. Data with an id is replaced in place, so its content is in
+/// its key.
 fn key_of(part: &Object) -> String {
     let is_replaced = part.kind().starts_with("data-") && part.has("id");
     if is_replaced {
@@ -51,6 +55,7 @@ impl ClientCopy {
             .iter()
             .rposition(|part| part.kind() == "step-start")
             .map_or(0, |place| place + 1);
+
         let texts: Vec<&str> = parts
             .iter()
             .filter(|part| part.is_answer_text())
@@ -66,24 +71,28 @@ impl ClientCopy {
             .rfind(is_answered)
             .filter(|_| !is_stale)
             .map_or(0, seq_of);
+
         let waits = |part: &Object| {
             matches!(
                 &*part.text("state"),
                 "approval-requested" | "input-available"
             )
         };
+
         let mut copy = Self {
             wait_seq,
             is_stale,
             is_waiting: sent.parts[last_step..].iter().any(waits),
             ..Self::default()
         };
+
         let streaming = sent.parts[last_step..]
             .iter()
             .filter(|part| part.text("state") == "input-streaming");
         copy.streaming = streaming
             .filter_map(|part| part.string("toolCallId"))
             .collect();
+
         for part in &sent.parts[..if is_stale {
             last_step
         } else {
@@ -101,11 +110,12 @@ impl ClientCopy {
             copy.calls
                 .extend(part.string("toolCallId").map(|id| (id, part.clone())));
         }
+
         copy
     }
 
-    /// Matches the task's next part of this type. Returns how many of its bytes the client has; `None` if the client
-    /// lacks the part.
+    /// Matches the task's next part of this type. Returns how many of its bytes the client has;
+    /// `None` if the client lacks the part.
     pub fn take_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
         let mut had = None;
         // The client stores a text that went on after a wait as several parts.
@@ -114,6 +124,7 @@ impl ClientCopy {
         {
             *had.get_or_insert(0) += more;
         }
+
         if seq <= self.wait_seq {
             Some(length)
         } else {
@@ -129,8 +140,8 @@ impl ClientCopy {
         self.take_text(&key_of(event), seq, 0).is_some()
     }
 
-    /// Ends the matching after the replay, since later parts are new to the client. The calls stay: the results that the
-    /// client has just posted are still to come back as answers.
+    /// Ends the matching after the replay, since later parts are new to the client. The calls stay:
+    /// the results that the client has just posted are still to come back as answers.
     pub fn forget_parts(&mut self) {
         self.lengths.clear();
     }

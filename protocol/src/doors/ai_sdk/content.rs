@@ -33,7 +33,8 @@ impl OpenText {
     }
 }
 
-/// Writes a file, data, a sub-agent or a steering message. These have the same form in a stream and in a message.
+/// Writes a file, data, a sub-agent or a steering message. These have the same form in a stream and
+/// in a message.
 pub(super) fn whole_part(part: &Part) -> Object {
     let data = |name: &str| object! { "type": format!("data-{name}"), "id": part.get("id") };
     let event = match part.kind {
@@ -55,11 +56,13 @@ pub(super) fn whole_part(part: &Part) -> Object {
     event.or(AI_SDK.extra(part))
 }
 
-/// The events of a `raw` part: its own event if it is of this protocol, or else the web pages that it cites.
+/// The events of a `raw` part: its own event if it is of this protocol, or else the web pages that
+/// it cites.
 pub(super) fn raw_events(part: &Part) -> Vec<Object> {
     if let Some(event) = AI_SDK.event(part) {
         return vec![event];
     }
+
     let source = |(place, citation): (usize, Object)| {
         let id = format!("source-{}-{place}", seq_of(part));
         citation

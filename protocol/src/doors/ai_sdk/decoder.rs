@@ -28,6 +28,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
         Respondent::Owner,
         &[claimed.turn.id],
     ));
+
     let continued = messages
         .last()
         .filter(|last| last.text("role") == "assistant")
@@ -41,6 +42,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
         "message": messages.last(),
         "messageId": continued,
     };
+
     let decoder = StreamDecoder {
         open_calls: open_calls(&claimed.turn.parts),
         ..StreamDecoder::default()
@@ -54,13 +56,15 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
 fn prepare(message: &mut Message, is_of_end_user: bool) {
     let has_text = message.parts.iter().any(Part::is_answer_text);
     for part in &mut message.parts {
-        // Servers give a model no data parts, so data that is a caller's message at another door becomes text.
+        // Servers give a model no data parts, so data that is a caller's message at another door
+        // becomes text.
         let is_said = |name: String| {
             name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str())
         };
         if part.kind == PartKind::Data && part.string("name").is_some_and(is_said) {
             *part = Part::of_text(text_or_data(part).unwrap_or_default());
         }
+
         // Some providers copy `providerMetadata` into the model's message, even a role.
         if is_of_end_user && part.get("extra").is_some() {
             *part = part.clone().with(
@@ -69,6 +73,7 @@ fn prepare(message: &mut Message, is_of_end_user: bool) {
             );
         }
     }
+
     if message
         .parts
         .iter()
@@ -86,7 +91,8 @@ struct StreamDecoder {
     /// The arguments so far of the calls whose input is streaming.
     inputs: HashMap<String, String>,
     open_calls: Vec<String>,
-    /// Requests for approval. They become questions only at the end, since the server may decide them itself.
+    /// Requests for approval. They become questions only at the end, since the server may decide
+    /// them itself.
     approvals: Vec<Object>,
     /// Whether the current step has results that the model has not seen.
     has_results: bool,
@@ -97,8 +103,8 @@ struct StreamDecoder {
     finish: Option<Object>,
 }
 
-/// A step is written as soon as the tools have run. The next `start-step` comes only with the model's first token, and a
-/// relay that died before that token would make the tools run again.
+/// A step is written as soon as the tools have run. The next `start-step` comes only with the
+/// model's first token, and a relay that died before that token would make the tools run again.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum EarlyStep {
     #[default]
@@ -171,6 +177,7 @@ impl StreamDecoder {
                 ));
             }
         };
+
         self.write(
             AI_SDK.with_extra(written, event.without(&["type", "id", "delta"])),
             parts,
@@ -195,6 +202,7 @@ impl StreamDecoder {
             self.write(call.with_text(delta), parts);
             return Ok(());
         }
+
         let mut extra = event.without(&["type", "toolCallId", "toolName", "input", "errorText"]);
         let streamed = self.inputs.remove(&id);
         if stage == "input-start" {
@@ -214,6 +222,7 @@ impl StreamDecoder {
             self.open_calls
                 .extend(Some(id).filter(|_| !event.is("providerExecuted")));
         }
+
         self.write(
             AI_SDK.with_extra(
                 call.with("name", &event.required::<String>("toolName")?),
@@ -238,6 +247,7 @@ impl StreamDecoder {
             "output-denied" => result.with("denied", &true),
             _ => result.with("error", &event.text("errorText")),
         };
+
         // The other fields of an invalid input are its call's.
         let extra = if stage == "input-error" {
             event.only(&["dynamic", "providerExecuted"])
@@ -251,11 +261,13 @@ impl StreamDecoder {
                 "errorText",
             ])
         };
+
         self.write(AI_SDK.with_extra(result, extra), parts);
         if !event.is("preliminary") {
             self.open_calls.retain(|open| *open != id);
             self.has_results |= !event.is("providerExecuted");
         }
+
         // An approved call runs before the first step.
         if !self.is_in_step {
             self.keep_results(parts);
@@ -291,6 +303,7 @@ impl StreamDecoder {
                     .for_each(|event| self.write(AI_SDK.raw(event), parts));
             }
         }
+
         Ok(())
     }
 
@@ -301,6 +314,7 @@ impl StreamDecoder {
             extra: AI_SDK.wrap(request.without(&["type", "approvalId", "toolCallId"])),
             ..Question::input(request.text("approvalId").into(), request.string("reason"))
         });
+
         let needs_approval = |call: &&String| {
             self.approvals
                 .iter()
@@ -342,6 +356,7 @@ impl Decoder for StreamDecoder {
                         parts,
                     );
                 }
+
                 // Merged streams have several, and data may follow the last.
                 self.finish = (kind == "finish").then(|| event.without(&["messageMetadata"]));
             }
@@ -377,11 +392,13 @@ impl Decoder for StreamDecoder {
             ("tool", stage) => self.tool(stage, event, parts)?,
             _ => self.write(read_part(event)?, parts),
         }
+
         Ok(None)
     }
 
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome> {
-        // A route that writes its own events may leave out `finish`, but a step that has begun must end.
+        // A route that writes its own events may leave out `finish`, but a step that has begun must
+        // end.
         let finish = self
             .finish
             .take()
@@ -390,25 +407,31 @@ impl Decoder for StreamDecoder {
         if matches!(&*reason, "error" | "interrupted") {
             return Some(Outcome::Failed(Failure::cut_short(&reason)));
         }
+
         // A limit or a filter may cut a call short, as another try would.
         if !self.inputs.is_empty() && !matches!(&*reason, "length" | "content-filter") {
             return Some(Outcome::Failed(Failure::cut_call()));
         }
+
         parts.extend(self.texts.drain(..).map(|text| text.with("done", &true)));
         if reason == "content-filter" {
             parts.push(Part::of_text(FILTERED.into()));
         }
+
         let questions = self.questions();
         if !questions.is_empty() {
             return Some(Outcome::Asking(questions));
         }
+
         // The AI SDK gives these reasons when its model's stream had none.
         if matches!(&*reason, "other" | "unknown") && !self.has_results {
             return Some(Outcome::Failed(Failure::no_finish_reason()));
         }
+
         if !matches!(&*reason, "" | "stop" | "tool-calls") {
             parts.push(AI_SDK.raw(&finish));
         }
+
         self.keep_results(parts);
         Some(if self.has_results {
             Outcome::AfterTools

@@ -1,7 +1,7 @@
 //! Writes parts as the events of one assistant's message.
 //!
-//! The client looks for calls, and takes output back, only within its last step. A step therefore begins only when it has
-//! something to show, and only once the calls before it have their results.
+//! The client looks for calls, and takes output back, only within its last step. A step therefore
+//! begins only when it has something to show, and only once the calls before it have their results.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -20,7 +20,8 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
 use crate::tasks::record::{Ending, TaskStatus};
 
-/// Prefixes of the event types that no `raw` part may have, since the client throws if such an event is out of place.
+/// Prefixes of the event types that no `raw` part may have, since the client throws if such an
+/// event is out of place.
 const STRUCTURAL: &[&str] = &[
     "start",
     "finish",
@@ -46,7 +47,8 @@ enum NextStep {
 pub struct MessageEncoder {
     message_id: String,
     respondent: Respondent,
-    /// Whether the events are for [`super::messages`], which runs no tools and takes events that version 6 refuses.
+    /// Whether the events are for [`super::messages`], which runs no tools and takes events that
+    /// version 6 refuses.
     is_history: bool,
     continued: Option<Continuation>,
     copy: ClientCopy,
@@ -136,6 +138,7 @@ impl MessageEncoder {
             }
             self.part(part, events);
         }
+
         self.is_replaying = false;
         for part in parts
             .iter()
@@ -167,6 +170,7 @@ impl MessageEncoder {
     fn start_step(&mut self, seq: u64, events: &mut Vec<Object>) {
         self.has_step = true;
         self.step_seq = None;
+
         // More input would reach the client as a second call in the new step.
         for id in std::mem::take(&mut self.step_calls) {
             self.calls
@@ -174,6 +178,7 @@ impl MessageEncoder {
                 .into_iter()
                 .for_each(|call| call.complete(events));
         }
+
         if self.copy.take_text("step-start", seq, 0).is_none() {
             self.finish_step(events);
             self.is_in_step = true;
@@ -192,9 +197,11 @@ impl MessageEncoder {
         if !self.texts.contains_key(&seq) {
             self.open_text(part, events);
         }
+
         let Some(open) = self.texts.get_mut(&seq) else {
             return;
         };
+
         open.extra = part.get("extra").cloned();
         let delta = unsent(part.text(), &mut open.sent);
         if !delta.is_empty() {
@@ -206,6 +213,7 @@ impl MessageEncoder {
             };
             events.push(object! { "type": kind, "id": open.id, "delta": delta });
         }
+
         if part.is("done") {
             self.end_text(Some(seq), events);
         }
@@ -225,6 +233,7 @@ impl MessageEncoder {
             is_started: false,
             extra: part.get("extra").cloned(),
         };
+
         if had.is_none_or(|had| had < part.text().len()) {
             self.has_added_part = true;
             open.start(events);
@@ -253,9 +262,11 @@ impl MessageEncoder {
         {
             self.open_call(&id, part, events);
         }
+
         let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
+
         call.grow(part, events);
         if self.is_history || part.is("done") && !self.is_replaying && call.has_valid_input() {
             call.make_available(events);
@@ -273,6 +284,7 @@ impl MessageEncoder {
         if !call.is_run_by_provider() {
             self.open_calls.insert(id.to_owned());
         }
+
         self.step_calls.push(id.to_owned());
         self.calls.insert(id.to_owned(), call);
     }
@@ -282,6 +294,7 @@ impl MessageEncoder {
         let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
+
         call.complete(events);
         call.has_result = true;
         self.open_calls.remove(&id);
@@ -296,6 +309,7 @@ impl MessageEncoder {
             if !question.admits(self.respondent) {
                 continue;
             }
+
             let own = own_call(&question)
                 .filter(|call| self.calls.get(*call).is_some_and(|call| !call.has_result));
             let call = own.map(str::to_owned).unwrap_or_else(|| {
@@ -305,15 +319,19 @@ impl MessageEncoder {
                 );
                 question_call_id(&self.message_id, &question)
             });
+
             if self.is_history && question.kind == QuestionKind::Approval {
                 events.push(approval_request(&question, &call).with("reason", &question.prompt));
             }
+
             self.open_calls.insert(call.clone());
             self.questions.insert(question.id.clone(), (question, call));
         }
+
         if seq_of(wait) <= self.copy.wait_seq {
             return;
         }
+
         // A tool may ask while it runs.
         let asked: HashSet<&String> = self.questions.values().map(|(_, call)| call).collect();
         if self.open_calls.iter().any(|id| asked.contains(id)) {
@@ -334,15 +352,18 @@ impl MessageEncoder {
         else {
             return;
         };
+
         // The answer's `extra` is dropped, since an end user may have written it.
         let result = as_result(answer, &call).with("extra", &Object::default());
         if question.kind != QuestionKind::Approval {
             return self.result(&result, events);
         }
+
         if self.is_history {
             let response = object! { "approvalId": question.id, "approved": answer.is("value"), "reason": answer.get("reason") };
             events.push(response.with("type", "tool-approval-response"));
         }
+
         self.open_calls.remove(&call);
         if question.call.as_ref() != Some(&call) {
             self.result(&result.with("denied", &!answer.is("value")), events);
@@ -392,6 +413,7 @@ impl MessageEncoder {
                 .get_mut(id)
                 .is_some_and(|call| call.seq < first && std::mem::take(&mut call.has_result))
         });
+
         let changed: HashSet<u64> = discarded
             .iter()
             .map(seq_of)
@@ -417,7 +439,8 @@ impl MessageEncoder {
         }
     }
 
-    /// Fails the calls that stand for unanswered questions. The fold has closed only the worker's own calls.
+    /// Fails the calls that stand for unanswered questions. The fold has closed only the worker's
+    /// own calls.
     fn fail_open_calls(&mut self, events: &mut Vec<Object>) {
         for call in std::mem::take(&mut self.open_calls) {
             let mut result = Part::new(PartKind::ToolResult)
@@ -450,7 +473,8 @@ impl Encoder for MessageEncoder {
         self.is_idle =
             continued.is_some() && is_all && !self.has_added_part && !self.copy.is_waiting;
         if self.is_idle {
-            // An empty step stops a client that would post again after results. The client stores that step at `start`.
+            // An empty step stops a client that would post again after results. The client stores
+            // that step at `start`.
             events.insert(0, object! { "type": "start-step" });
         }
         self.copy.forget_parts();
@@ -466,6 +490,7 @@ impl Encoder for MessageEncoder {
         if part.kind.ends_text() {
             self.end_texts(events);
         }
+
         if part.ends_step() {
             let is_start =
                 part.kind == PartKind::Step && AI_SDK.extra(part).kind() != "finish-step";
@@ -475,6 +500,7 @@ impl Encoder for MessageEncoder {
                 NextStep::ModelOutput
             };
         }
+
         match part.kind {
             _ if !part.is_own() => {}
             PartKind::Step => {}
@@ -515,17 +541,20 @@ impl Encoder for MessageEncoder {
             self.open_calls.clear();
             self.step_seq = None;
             self.last_seq = 0;
+
             // The client's step may have begun before the last of the worker's.
             self.replay(
                 &kept[kept.partition_point(|part| seq_of(part) < first)..],
                 false,
                 events,
             );
+
             self.last_seq = kept.last().map_or(0, seq_of);
             if !self.has_step {
                 self.next_step = NextStep::ModelOutput;
             }
         }
+
         self.restore(kept, discarded, first, events);
         Flow::Continue
     }
@@ -547,6 +576,7 @@ impl Encoder for MessageEncoder {
                 );
             }
         }
+
         if open
             .iter()
             .any(|question| !question.admits(self.respondent))
@@ -555,6 +585,7 @@ impl Encoder for MessageEncoder {
                 object! { "type": "data-waiting", "data": object! { "for": "owner" }, "transient": true },
             );
         }
+
         self.close(
             object! { "type": "finish", "finishReason": "tool-calls" },
             events,

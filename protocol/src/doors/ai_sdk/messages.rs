@@ -1,5 +1,5 @@
-//! History as `UIMessage`s. An answer is built from the encoder's events, so loading the answer gives a page the same
-//! message as following its stream.
+//! History as `UIMessage`s. An answer is built from the encoder's events, so loading the answer
+//! gives a page the same message as following its stream.
 
 use std::collections::HashMap;
 
@@ -36,6 +36,7 @@ pub fn ui_messages(messages: &[Message], respondent: Respondent, open: &[TaskId]
                 None,
             ),
         };
+
         let ui_message =
             object! { "id": message.id, "role": role, "parts": parts, "metadata": metadata };
         (!parts.is_empty()).then(|| ui_message.or(message.extra(AI_SDK)))
@@ -123,6 +124,7 @@ impl Builder {
                 None => self.add("call", &call, tool_part(event)),
             }
         }
+
         let place = if stage == "approval-response" {
             self.place("approval", &approval_id)
         } else {
@@ -150,6 +152,7 @@ impl Builder {
                     }
                     _ => Some(approval).filter(|approval| approval.is("approved")),
                 };
+
                 *part = part.filter(|name| {
                     !["output", "errorText", "preliminary", "approval"].contains(&name)
                 });
@@ -167,6 +170,7 @@ impl Builder {
             }
             _ => {}
         }
+
         Some(())
     }
 }

@@ -4,7 +4,8 @@
 //! * [`request`]: what the client posts; `client_copy`: the parts that the client has already
 //! * [`encoder`]: parts as events, with `calls` and `content`
 //! * [`messages`]: history, built from those events as the client would
-//! * [`decoder`]: the relay's request, and a server's events as parts; `prompt`: that request's messages
+//! * [`decoder`]: the relay's request, and a server's events as parts; `prompt`: that request's
+//!   messages
 
 mod calls;
 mod client_copy;

@@ -1,4 +1,5 @@
-//! The messages that the relay posts. A route makes a model's message of each step, so roles have to alternate by steps.
+//! The messages that the relay posts. A route makes a model's message of each step, so roles have
+//! to alternate by steps.
 
 use super::is_tool;
 use crate::doors::history::task_in;
@@ -44,6 +45,7 @@ fn split_at_steering(message: Object) -> Vec<Object> {
     if !is_answer(&message) {
         return vec![message];
     }
+
     let mut split = Vec::new();
     let mut parts = Vec::new();
     for part in message.objects("parts") {
@@ -56,6 +58,7 @@ fn split_at_steering(message: Object) -> Vec<Object> {
             parts.push(part);
             continue;
         };
+
         let id = format!("{}-steering-{}", message.text("id"), split.len());
         if !parts.is_empty() {
             split.push(
@@ -63,8 +66,10 @@ fn split_at_steering(message: Object) -> Vec<Object> {
             );
             parts.clear();
         }
+
         split.push(said("user", &text, id));
     }
+
     if !parts.is_empty() {
         split.push(message.with("parts", &parts));
     }
@@ -92,8 +97,10 @@ fn steps_of(answers: &[Object], is_followed: bool) -> Vec<Object> {
             }
             _ => {}
         }
+
         parts.push(part);
     }
+
     if is_followed && step.has_results {
         parts.push(object! { "type": "step-start" });
     }
@@ -103,7 +110,8 @@ fn steps_of(answers: &[Object], is_followed: bool) -> Vec<Object> {
     parts
 }
 
-/// The id of a call that stands for a question is too long for OpenAI, and has a colon, which Anthropic refuses.
+/// The id of a call that stands for a question is too long for OpenAI, and has a colon, which
+/// Anthropic refuses.
 fn shorten_question_id(tool: &mut Object) {
     let is_question =
         task_in(&tool.text("toolCallId")).is_some_and(|(_, rest)| rest.starts_with(':'));

@@ -16,7 +16,8 @@ use crate::tasks::record::questions::{Answer, Question, QuestionKind};
 pub struct Request {
     pub conversation: String,
     pub action: Action,
-    /// The answer before a new message, if that answer has tool calls: the page may not have posted their results yet.
+    /// The answer before a new message, if that answer has tool calls: the page may not have posted
+    /// their results yet.
     pub previous: Option<Continuation>,
 }
 
@@ -51,6 +52,7 @@ impl Request {
             // A page whose server kept the history sends only its last message.
             messages.extend(body.optional::<Object>("message")?);
         }
+
         let trigger = body
             .optional("trigger")?
             .unwrap_or_else(|| SUBMIT.to_owned());
@@ -64,6 +66,7 @@ impl Request {
                 && message.string("id") == named
                 && message.text("role") == "assistant"
         };
+
         let last = messages
             .iter()
             .rfind(is_continued)
@@ -88,6 +91,7 @@ impl Request {
             }
             _ => return Err(unknown_answer()),
         };
+
         Ok(Self {
             conversation,
             action,
@@ -133,6 +137,7 @@ impl Continuation {
                 ..answer(question, &is_approved)
             });
         }
+
         let call = self
             .calls
             .get(&question_call_id(self.task, question))
@@ -157,9 +162,11 @@ fn read_message(sent: &Object) -> Result<Message, Refusal> {
             _ => parts.push(read_part(&ui_part)?),
         }
     }
+
     if parts.is_empty() {
         parts.extend(sent.string("content").map(Part::of_text));
     }
+
     let extra = AI_SDK.wrap(sent.without(&["id", "role", "parts", "content"]));
     Ok(Message {
         id: sent.optional("id")?,
@@ -184,6 +191,7 @@ pub(super) fn read_part(sent: &Object) -> Result<Part, Refusal> {
         let part = part.with_some("transient", sent.optional::<bool>("transient")?);
         return Ok(AI_SDK.with_extra(part, sent.without(&["type", "data", "id", "transient"])));
     }
+
     match kind.as_str() {
         "text" => read_text(PartKind::Text, sent),
         "file" => {
@@ -211,6 +219,7 @@ fn read_tool(sent: &Object) -> Vec<Part> {
         "output-denied" => result.with("denied", &true),
         _ => return Vec::new(),
     };
+
     let kind = sent.kind();
     let name = kind
         .strip_prefix("tool-")
@@ -219,6 +228,7 @@ fn read_tool(sent: &Object) -> Vec<Part> {
         .with("id", &id)
         .with("name", &name)
         .with("done", &true);
+
     let extra = sent
         .only(&["providerExecuted", "title", "toolMetadata"])
         .with("providerMetadata", &sent.get("callProviderMetadata"))

@@ -133,6 +133,7 @@ fn a_client_that_has_just_answered_is_not_asked_again_before_its_answer_arrives(
         output_of(&outputs[..1], None),
         vec!["city".into()],
     );
+
     assert_eq!(notes(&mut follower), ["begin with 1 parts, all: false"]);
     chunks_of(&outputs)[1..]
         .iter()

@@ -56,6 +56,7 @@ fn a_message_names_a_turn_by_its_task_or_by_the_users_own_id() {
         Some(TurnName::Message(TASK_ID.into())),
         "a page's ids may be UUIDs"
     );
+
     assert_eq!(
         name("user", &format!("{TASK_ID}-0")),
         Some(TurnName::Task(TASK))

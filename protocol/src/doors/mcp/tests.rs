@@ -51,15 +51,18 @@ fn each_target_has_one_tool_of_its_own_in_any_order() {
             .map(|tool| tool.required("name").unwrap())
             .collect()
     };
+
     let mut listed = names(&targets);
     assert_eq!(
         (listed.len(), listed[1].as_str()),
         (targets.len(), "code_review")
     );
+
     for (name, target) in listed.iter().zip(&targets) {
         assert_eq!(&tool_name(name), name, "it is safe");
         assert_eq!(target_of(&targets, name), Some(target.as_str()));
     }
+
     targets.reverse();
     targets.push("code.review".into());
     listed.reverse();
@@ -85,6 +88,7 @@ fn other_arguments_reach_the_worker_as_data_and_empty_ones_count_as_absent() {
         worker_input(&arguments.turn())["message"]["parts"],
         json!([text("hi"), { "type": "data", "name": "arguments", "data": { "n": 1 } }])
     );
+
     assert_eq!(
         invalid_field(Arguments::read(&parsed(json!({ "conversation": 7 })))),
         "conversation"
@@ -101,12 +105,14 @@ fn a_result_has_the_answers_text_and_each_file_in_its_own_form() {
         file("data:application/pdf;base64,AA==", "application/pdf"),
         file("https://example.com/a", "text/csv"),
     ];
+
     let content = json!([
         text("See."),
         { "type": "image", "data": "AA==", "mimeType": "image/png" },
         { "type": "resource", "resource": { "uri": "muster:file/4", "blob": "AA==", "mimeType": "application/pdf" } },
         { "type": "resource_link", "uri": "https://example.com/a", "name": "file", "mimeType": "text/csv" },
     ]);
+
     assert_eq!(
         result_of(&outputs, Some(&completed())),
         json!({ "resultType": "complete", "isError": false, "content": content })
@@ -139,6 +145,7 @@ fn the_result_of_an_open_task_says_how_to_go_on() {
         said(&[]),
         "The task is still running. Call this tool again with task_id \"T\" and no text to wait for it."
     );
+
     assert_eq!(
         said(&[call("c"), wait(approval())]),
         "Do you approve? pay({\"eur\":10})\n\n\
@@ -156,6 +163,7 @@ fn an_approval_without_a_prompt_is_an_elicitation_that_names_its_call() {
         Respondent::Client,
         is_form,
     ));
+
     let params = json!({
         "mode": "form",
         "message": r#"Do you approve? pay({"eur":10})"#,
@@ -180,6 +188,7 @@ fn a_flat_schema_asks_for_its_fields_and_any_other_for_the_field_answer() {
         ));
         shown["inputRequests"]["q"]["params"]["requestedSchema"]["properties"].clone()
     };
+
     let fields = json!({ "city": { "type": "string" } });
     assert_eq!(
         requested(&json!({ "type": "object", "properties": fields })),
@@ -189,6 +198,7 @@ fn a_flat_schema_asks_for_its_fields_and_any_other_for_the_field_answer() {
         requested(&json!({ "type": "number" })),
         json!({ "answer": { "type": "number" } })
     );
+
     assert_eq!(
         requested(&json!({ "type": "array" })),
         json!({ "answer": { "type": "string", "description": r#"JSON that fits {"type":"array"}"# } })
@@ -219,6 +229,7 @@ fn a_task_has_the_status_failed_only_if_its_tries_or_its_time_ran_out() {
         shown(&ended, Ending::cancelled(None))["status"],
         "cancelled"
     );
+
     assert_eq!(shown(&ended, failed())["status"], "completed");
     assert_eq!(shown(&ended, failed())["result"]["isError"], true);
     ended.queue.as_mut().unwrap().is_dead_letter = true;
@@ -267,6 +278,7 @@ fn an_elicitations_result_becomes_the_answer() {
             json!({ "question": question["id"], field: expected })
         );
     }
+
     assert_eq!(
         invalid_field(elicited(&parsed(approval()), &parsed(json!({})), is_form)),
         "action"
@@ -330,6 +342,7 @@ fn an_input_that_is_no_object_or_has_the_doors_names_is_one_argument() {
             (&schema, json!({ "task_id": 7 }))
         );
     }
+
     let (listed, _) = typed(
         &json!({ "$defs": { "Tree": with("n") }, "$ref": "#/$defs/Tree" }),
         json!({}),

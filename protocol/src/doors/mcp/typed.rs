@@ -28,20 +28,23 @@ impl TypedInput {
             && !OF_DOOR.iter().any(|name| fields.has(name))
     }
 
-    /// The tool's schema, with those of the door's arguments that the input does not describe itself.
+    /// The tool's schema, with those of the door's arguments that the input does not describe
+    /// itself.
     pub fn schema_with(&self, of_door: Object) -> Object {
         if self.is_flat() {
             let mut schema = self
                 .0
                 .clone()
                 .with("properties", &self.0.object("properties").or(of_door));
-            // Beside `task_id`, `text` answers a question. A client that only waits must be able to omit it.
+            // Beside `task_id`, `text` answers a question. A client that only waits must be able to
+            // omit it.
             if let Ok(mut required) = schema.json("required").parse::<Vec<String>>() {
                 required.retain(|name| name != "text");
                 schema.set("required", &required);
             }
             return schema;
         }
+
         // References begin at the root.
         let of_root = ["$schema", "$defs", "definitions"];
         let fields = of_door.with(NESTED, &self.0.without(&of_root));

@@ -28,6 +28,7 @@ fn a_body_that_is_no_json_or_too_deep_is_malformed_and_other_json_is_invalid() {
             "{body}"
         );
     }
+
     assert!(Object::read(br#"{"a":[[1]]}"#, 3).is_ok());
 }
 

@@ -16,7 +16,8 @@ use crate::streams::part::{Part, PartKind};
 
 /// The fields in which servers send reasoning. vLLM and Ollama use the second.
 const REASONING: [&str; 2] = ["reasoning_content", "reasoning"];
-/// The finish reasons of an answer that its server has dropped. Servers have as many words for a good end.
+/// The finish reasons of an answer that its server has dropped. Servers have as many words for a
+/// good end.
 const DROPPED: &[&str] = &[
     "abort",
     "aborted",
@@ -36,6 +37,7 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
         messages::write(&history, claimed, false),
         of_responses.string("instructions"),
     );
+
     let body = object! { "model": model, "messages": messages, "stream": true, "stream_options": object! { "include_usage": true } };
     let calls = history
         .iter()
@@ -57,6 +59,7 @@ fn instructed(mut messages: Vec<Object>, instructions: Option<String>) -> Vec<Ob
     let Some(text) = instructions.filter(|text| !text.is_empty()) else {
         return messages;
     };
+
     let system = object! { "role": "system", "content": text };
     match messages
         .first_mut()
@@ -65,6 +68,7 @@ fn instructed(mut messages: Vec<Object>, instructions: Option<String>) -> Vec<Ob
         Some(first) => *first = joined(&[system, first.clone()]),
         None => messages.insert(0, system),
     }
+
     messages
 }
 
@@ -73,7 +77,8 @@ pub(in crate::doors) fn chat_options(claimed: &Claimed) -> Object {
     options(claimed).or(page_tools(claimed))
 }
 
-/// An end user's tools are only those that the page runs. A server would run the others, such as a search or an MCP server.
+/// An end user's tools are only those that the page runs. A server would run the others, such as a
+/// search or an MCP server.
 fn options(claimed: &Claimed) -> Object {
     let options = claimed.options(OPENAI, REQUEST_FIELDS);
     if !claimed.is_of_end_user {
@@ -119,7 +124,8 @@ struct ChunkDecoder {
     used_ids: HashSet<String>,
     /// `finish_reason` and `usage`.
     summary: Object,
-    /// The deltas' unknown fields and the log probabilities. Between the tokens they would split the text.
+    /// The deltas' unknown fields and the log probabilities. Between the tokens they would split
+    /// the text.
     others: Vec<Part>,
     has_refused: bool,
 }
@@ -140,6 +146,7 @@ impl ChunkDecoder {
                 object! { "field": field },
             ));
         }
+
         let text = match delta.string("content") {
             Some(text) => text,
             None => delta
@@ -149,6 +156,7 @@ impl ChunkDecoder {
                 .collect(),
         };
         parts.extend((!text.is_empty()).then(|| Part::of_text(text)));
+
         let mut refused = delta.text(REFUSAL).into_owned();
         refused.extend(
             delta
@@ -156,13 +164,16 @@ impl ChunkDecoder {
                 .iter()
                 .map(|item| item.text(REFUSAL)),
         );
+
         if !refused.is_empty() {
             self.has_refused = true;
             parts.push(refusal(&refused));
         }
+
         for call in delta.list("tool_calls")? {
             parts.push(self.call(&call)?);
         }
+
         // OpenRouter and LiteLLM send generated images in this field.
         for image in delta.objects("images") {
             self.others.extend(
@@ -172,6 +183,7 @@ impl ChunkDecoder {
                     .map(|url| file_part(&url, None, None)),
             );
         }
+
         let unknown = delta.without(&[
             "role",
             "content",
@@ -190,6 +202,7 @@ impl ChunkDecoder {
                 .unless_empty()
                 .map(|event| OPENAI.raw(&event)),
         );
+
         self.summary.set(
             "finish_reason",
             &choice
@@ -206,6 +219,7 @@ impl ChunkDecoder {
         let name = function
             .optional::<String>("name")?
             .filter(|name| !name.is_empty());
+
         // Some servers give every call the index 0.
         let is_meant = |call: &Call| {
             call.index == index && (sent_id.is_none() || name.is_none() || call.sent_id == sent_id)
@@ -224,6 +238,7 @@ impl ChunkDecoder {
                 arguments: String::new(),
             });
         }
+
         let arguments = function.get("arguments").map(as_text).unwrap_or_default();
         self.calls[place].arguments.push_str(&arguments);
         let part = Part::new(PartKind::ToolCall)
@@ -238,6 +253,7 @@ impl Decoder for ChunkDecoder {
     fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
         self.summary.update(event.only(&["usage"]));
         let choices = event.list("choices")?;
+
         // After `event: error`, some servers send the error without a field around it.
         let bare = event
             .get("message")
@@ -251,12 +267,14 @@ impl Decoder for ChunkDecoder {
                 Failure::of_model(&Object::of(Some(error)), Failure::reported(error).message);
             return Ok(Some(Outcome::Failed(failure)));
         }
+
         if event.has("type") && !event.has("choices") && event.kind() != "ping" {
             return Err(invalid(
                 "choices",
                 "is missing from an event. Check that the URL points to an OpenAI Chat Completions API, or change `--protocol`",
             ));
         }
+
         choices
             .first()
             .map(|choice| self.choice(choice, parts))
@@ -269,14 +287,17 @@ impl Decoder for ChunkDecoder {
         let Some(reason) = self.summary.string("finish_reason") else {
             return is_done.then(|| Outcome::Failed(Failure::no_finish_reason()));
         };
+
         let reason = reason.to_lowercase();
         if is_among(&reason, DROPPED) {
             return Some(Outcome::Failed(Failure::cut_short(&reason)));
         }
+
         let early_end = EarlyEnd::of_reason(&reason);
         if early_end == Some(EarlyEnd::ContentFilter) && !self.has_refused {
             parts.push(refusal(FILTERED));
         }
+
         parts.append(&mut self.others);
         let is_usual = matches!(reason.as_str(), "stop" | "tool_calls");
         parts.extend(
@@ -285,6 +306,7 @@ impl Decoder for ChunkDecoder {
                 .unless_empty()
                 .map(|summary| OPENAI.raw(&summary)),
         );
+
         // A limit or a filter may have cut the calls short.
         if self.calls.is_empty() || early_end.is_some() {
             return Some(Outcome::Completed(None));
@@ -292,6 +314,7 @@ impl Decoder for ChunkDecoder {
         if !self.calls.iter().all(|call| are_whole(&call.arguments)) {
             return Some(Outcome::Failed(Failure::cut_call()));
         }
+
         parts.extend(self.calls.iter().map(|call| {
             Part::new(PartKind::ToolCall)
                 .with("id", &call.id)

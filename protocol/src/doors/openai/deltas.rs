@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use crate::base::json::Json;
 use crate::doors::object::Object;
 
-/// The lists whose blocks come in pieces: LiteLLM's and OpenRouter's. A signature is valid only for a whole block.
+/// The lists whose blocks come in pieces: LiteLLM's and OpenRouter's. A signature is valid only for
+/// a whole block.
 const BLOCKS: &[&str] = &["thinking_blocks", "reasoning_details"];
 /// The fields of a block that grow from piece to piece.
 const TEXTS: &[&str] = &["thinking", "text", "summary"];

@@ -1,5 +1,5 @@
-//! Writes parts as the chunks of a completion, or as a whole one. The worker's own calls are left out, or the client would
-//! run them.
+//! Writes parts as the chunks of a completion, or as a whole one. The worker's own calls are left
+//! out, or the client would run them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -96,14 +96,17 @@ impl CompletionEncoder {
         if !delta.is_empty() && self.summary.has("finish_reason") {
             self.summary = self.summary.only(&["usage"]);
         }
+
         if let Some((artifact, replaces)) = artifact_of(part) {
             let had = self.artifacts.entry(artifact).or_default();
-            // Text cannot be taken back. But an artifact's last version is often the end of its draft.
+            // Text cannot be taken back. But an artifact's last version is often the end of its
+            // draft.
             if replaces && delta == part.text() && had.ends_with(delta) {
                 return;
             }
             had.push_str(delta);
         }
+
         self.token(
             if is_refusal(part) { REFUSAL } else { "content" },
             delta,
@@ -111,7 +114,8 @@ impl CompletionEncoder {
         );
     }
 
-    /// The reply's citations from other protocols. They share one chunk, because clients keep only the last list.
+    /// The reply's citations from other protocols. They share one chunk, because clients keep only
+    /// the last list.
     fn annotations(&self, parts: &[Part]) -> Vec<Object> {
         let mut annotations = Vec::new();
         let mut text_start = 0;
@@ -133,6 +137,7 @@ impl CompletionEncoder {
                 }
             }
         }
+
         annotations
     }
 
@@ -141,6 +146,7 @@ impl CompletionEncoder {
         if !annotations.is_empty() {
             events.push(self.chunk(object! { "delta": object! { "annotations": annotations } }));
         }
+
         events.push(self.chunk(object! { "finish_reason": reason }));
         if self.wants_usage && self.summary.has("usage") {
             events.push(
@@ -169,6 +175,7 @@ impl CompletionEncoder {
                 choice.update(part.only(&["finish_reason"]));
             }
         }
+
         let message = message.into_object();
         let calls: Vec<Object> = message
             .objects("tool_calls")
@@ -192,7 +199,8 @@ impl CompletionEncoder {
 impl Encoder for CompletionEncoder {
     const ENDS_WITH_DONE: bool = true;
 
-    /// A relayed model server states the usage of each reply. For other workers, the last reply has the task's meters.
+    /// A relayed model server states the usage of each reply. For other workers, the last reply has
+    /// the task's meters.
     fn needs_usage(&self, parts: &[Part]) -> bool {
         self.wants_usage
             && !parts
@@ -284,6 +292,7 @@ impl Encoder for CompletionEncoder {
                     .with("index", &calls.len()),
             );
         }
+
         events.extend(
             calls
                 .iter()
@@ -300,6 +309,7 @@ impl Encoder for CompletionEncoder {
                 events,
             );
         }
+
         self.finish(
             if calls.is_empty() {
                 "stop"
@@ -324,6 +334,7 @@ impl Encoder for CompletionEncoder {
                 events,
             );
         }
+
         let (code, message) = failure(ending);
         events.push(if is_rejection(ending) {
             rejection(ending)

@@ -18,7 +18,8 @@ use crate::doors::relay::messages::{NO_MESSAGE, alternating, joined, text_item};
 use crate::doors::responses::phase_of;
 use crate::streams::part::{Part, PartKind};
 
-/// The types of the `raw` items that a user's content may have. Gateways pass any type on, even a forged `tool_result`.
+/// The types of the `raw` items that a user's content may have. Gateways pass any type on, even a
+/// forged `tool_result`.
 const MEDIA: &[&str] = &[
     "file",
     "input_audio",
@@ -27,7 +28,8 @@ const MEDIA: &[&str] = &[
     "video_url",
 ];
 const IMAGES: &[&str] = &["image/png", "image/jpeg", "image/gif", "image/webp"];
-/// What the names of the fields contain in which servers send reasoning and signatures that they need back.
+/// What the names of the fields contain in which servers send reasoning and signatures that they
+/// need back.
 const OF_REASONING: &[&str] = &[
     "reasoning",
     "thinking",
@@ -49,14 +51,17 @@ pub(super) fn read(sent: &Object) -> Result<Message, Refusal> {
             .map(read_item)
             .collect::<Result<_, _>>()?,
     };
+
     if role == "assistant" {
         parts.extend(sent.string(REFUSAL).map(Part::of_text));
     }
+
     if role == "tool" {
         let result =
             Part::new(PartKind::ToolResult).with("call", &sent.required::<String>("tool_call_id")?);
         parts = vec![result.with("output", &parts.iter().map(Part::text).collect::<String>())];
     }
+
     for call in sent
         .list("tool_calls")?
         .iter()
@@ -67,6 +72,7 @@ pub(super) fn read(sent: &Object) -> Result<Message, Refusal> {
             call.without(&["id", "type", "function", "index"]),
         ));
     }
+
     let extra = OPENAI.wrap(sent.without(&[
         "role",
         "content",
@@ -75,6 +81,7 @@ pub(super) fn read(sent: &Object) -> Result<Message, Refusal> {
         REFUSAL,
         IN_CONTEXT,
     ]));
+
     Ok(Message {
         role,
         parts,
@@ -109,7 +116,8 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
     })
 }
 
-/// `None` for a file that the API does not take. With `is_as_sent`, the caller knows what its server takes.
+/// `None` for a file that the API does not take. With `is_as_sent`, the caller knows what its
+/// server takes.
 fn write_file(part: &Part, is_as_sent: bool) -> Option<Object> {
     let file = File::of(part);
     let media_type = file.media_type.as_str();
@@ -160,7 +168,8 @@ fn write_item(part: &Part, is_as_sent: bool) -> Option<Object> {
 
 /// A message that is not the assistant's.
 fn write_sent(message: &Message, claimed: &Claimed) -> Object {
-    // A task outside a conversation has its files from a caller of this protocol, and no later turn that they could spoil.
+    // A task outside a conversation has its files from a caller of this protocol, and no later turn
+    // that they could spoil.
     let is_as_sent = !claimed.is_of_end_user && claimed.thread == claimed.turn.id.to_string();
     let items: Vec<Object> = message
         .parts
@@ -172,6 +181,7 @@ fn write_sent(message: &Message, claimed: &Claimed) -> Object {
             .parts
             .iter()
             .all(|part| OPENAI.extra(part).is_empty());
+
     let content = if items.is_empty() {
         Json::of(if message.is_system() { "" } else { NO_MESSAGE })
     } else if is_plain {
@@ -185,10 +195,12 @@ fn write_sent(message: &Message, claimed: &Claimed) -> Object {
     } else {
         Json::of(&items)
     };
+
     let extra = message.extra(OPENAI);
     if message.is_system() {
         return object! { "role": message.role, "content": content }.or(extra);
     }
+
     object! { "role": "user", "content": content }.or(if claimed.is_of_end_user {
         extra.only(&["name"])
     } else {
@@ -196,7 +208,8 @@ fn write_sent(message: &Message, claimed: &Claimed) -> Object {
     })
 }
 
-/// `history` is that of the claimed task. With `keeps_phases`, a reply's content is a list if its texts have a `phase`.
+/// `history` is that of the claimed task. With `keeps_phases`, a reply's content is a list if its
+/// texts have a `phase`.
 pub(in crate::doors) fn write(
     history: &[Message],
     claimed: &Claimed,
@@ -209,6 +222,7 @@ pub(in crate::doors) fn write(
             written.push(write_sent(message, claimed));
             continue;
         }
+
         let mut answer = Vec::new();
         replies_in(&message.parts)
             .into_iter()
@@ -219,6 +233,7 @@ pub(in crate::doors) fn write(
             .for_each(|first| first.update(message.extra(OPENAI)));
         written.append(&mut answer);
     }
+
     let belong_together = |message: &Object, next: &Object| {
         let is_open = message.text("role") != "tool" && !message.has("tool_calls");
         is_open && message.only(&["role", "name"]) == next.only(&["role", "name"])
@@ -230,7 +245,8 @@ pub(in crate::doors) fn write(
     )
 }
 
-/// The wanted id if no other call has it, or else nine letters and digits, which is the only form that Mistral takes.
+/// The wanted id if no other call has it, or else nine letters and digits, which is the only form
+/// that Mistral takes.
 pub(in crate::doors) fn unused_id(wanted: Option<String>, used: &mut HashSet<String>) -> String {
     let mut candidates = wanted
         .into_iter()
@@ -251,7 +267,8 @@ pub(super) fn write_call(call: &Part, id: &str) -> Object {
 struct Reply<'a> {
     /// Each run of text with its phase.
     texts: Vec<(Option<String>, String)>,
-    /// Under the fields that the server has used. Some models need their reasoning back together with their calls.
+    /// Under the fields that the server has used. Some models need their reasoning back together
+    /// with their calls.
     reasoning: Joined,
     calls: Vec<(&'a Part, Option<String>)>,
     /// The steering message that follows this reply.
@@ -284,6 +301,7 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
         {
             replies.push(std::mem::take(&mut reply));
         }
+
         denials.note(part);
         let answered = of_clients.result_in(part);
         if let Some(result) = answered
@@ -300,6 +318,7 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
                 .into_iter()
                 .for_each(|call| call.1 = Some(denials.explain(result)));
         }
+
         match part.kind {
             PartKind::Text => reply.add_text(phase_of(part), part.text()),
             PartKind::Data if part.string("name").as_deref() == Some("output") => {
@@ -313,6 +332,7 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
             _ => {}
         }
     }
+
     replies.push(reply);
     replies
 }
@@ -366,6 +386,7 @@ impl Reply<'_> {
         } else if content.is_some() {
             messages.push(said);
         }
+
         messages.extend(results);
         messages.extend(
             self.steering

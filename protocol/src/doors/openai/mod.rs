@@ -1,7 +1,8 @@
 //! OpenAI's chat completions.
 //!
 //! # Layout
-//! * [`request`]: what a client posts; `rounds`: the calls that it runs; `messages`: a message in both directions
+//! * [`request`]: what a client posts; `rounds`: the calls that it runs; `messages`: a message in
+//!   both directions
 //! * [`encoder`]: parts as chunks, or as one completion; `deltas`: chunks as one message
 //! * [`decoder`]: the relay's request, and a model server's chunks as parts
 
@@ -29,7 +30,8 @@ pub const OPENAI: Protocol = Protocol("openai");
 
 /// The fields of a request that are no options.
 const REQUEST_FIELDS: &[&str] = &["model", "messages", "stream", "stream_options", "n"];
-/// Marks a task's message as a copy of its context's last message, for a request that does not end with the user's.
+/// Marks a task's message as a copy of its context's last message, for a request that does not end
+/// with the user's.
 const IN_CONTEXT: &str = "in_context";
 /// The field in which a model refuses. The part with that text names the field in its `extra`.
 const REFUSAL: &str = "refusal";
@@ -46,8 +48,8 @@ pub(super) fn error(kind: &str, code: &str, message: &str, field: Option<&str>) 
     object! { "error": object! { "message": message, "type": kind, "code": code }.with_nullable("param", field.map(Json::of).as_ref()) }
 }
 
-/// Whether a task that did not complete has failed because a provider found its request invalid. A provider's 401 or 404
-/// is about the worker's settings, which the client cannot correct.
+/// Whether a task that did not complete has failed because a provider found its request invalid. A
+/// provider's 401 or 404 is about the worker's settings, which the client cannot correct.
 #[must_use]
 pub fn is_rejection(ending: &Ending) -> bool {
     let status = Object::of(Some(&ending.document))
@@ -56,7 +58,8 @@ pub fn is_rejection(ending: &Ending) -> bool {
     matches!(status.as_str(), "400" | "413" | "422")
 }
 
-/// The body of the 400 for such a task. Clients act on the provider's code, such as `context_length_exceeded`.
+/// The body of the 400 for such a task. Clients act on the provider's code, such as
+/// `context_length_exceeded`.
 #[must_use]
 pub fn rejection(ending: &Ending) -> Object {
     let (kind, message) = failure(ending);
@@ -77,6 +80,7 @@ pub fn refused(refusal: &Refusal) -> (u16, Object) {
         status @ 500.. => (status, "server_error"),
         status => (status, "invalid_request_error"),
     };
+
     let message = match refusal.code {
         ErrorCode::RouteNotFound => NO_SUCH_ROUTE,
         _ => refusal.sentence(),

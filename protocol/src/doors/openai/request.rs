@@ -16,7 +16,8 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::Task;
 use crate::tasks::record::questions::{Answer, QuestionKind};
 
-/// The field of a message's `extra` with the digest of a request that has files, since its task has references for them.
+/// The field of a message's `extra` with the digest of a request that has files, since its task has
+/// references for them.
 const SENT: &str = "sent";
 
 pub(in crate::doors) const ENDS_WRONGLY: &str =
@@ -37,12 +38,14 @@ impl Request {
         if messages.is_empty() {
             return Err(invalid("messages", "must have at least one message"));
         }
+
         if body.optional::<usize>("n")?.is_some_and(|count| count != 1) {
             return Err(invalid(
                 "n",
                 "must be 1, because a task produces only one answer",
             ));
         }
+
         Ok(Self {
             model,
             is_streamed: body.optional("stream")?.unwrap_or(false),
@@ -65,7 +68,8 @@ impl Request {
         Some(read_call_id(self.last_results().next()?)?.0)
     }
 
-    /// Whether the request has another model than the task, or other messages than the task has had and written.
+    /// Whether the request has another model than the task, or other messages than the task has had
+    /// and written.
     #[must_use]
     pub fn departs_from(&self, task: &Task, parts: &[Part], is_trusted: bool) -> bool {
         let TurnInput {
@@ -81,6 +85,7 @@ impl Request {
             role: "user".into(),
             ..message
         }));
+
         let length = if is_trusted {
             had.len()
         } else {
@@ -92,6 +97,7 @@ impl Request {
         let Some((first, rounds)) = self.messages.split_at_checked(length) else {
             return true;
         };
+
         let begins_alike = match extra.object(SENT).string("digest") {
             Some(digest) => digest == digest_of(first, is_trusted),
             None => substance(first, is_trusted) == substance(&had, is_trusted),
@@ -101,7 +107,8 @@ impl Request {
             || !are_unchanged(rounds, task.id, parts, self.answers(task.id, parts).1)
     }
 
-    /// The request's results as answers, and the seq of the last wait that they answer. The reply goes on after that seq.
+    /// The request's results as answers, and the seq of the last wait that they answer. The reply
+    /// goes on after that seq.
     #[must_use]
     pub fn answers(&self, task: TaskId, parts: &[Part]) -> (Vec<Answer>, u64) {
         let results: HashMap<_, _> = self
@@ -138,6 +145,7 @@ impl Request {
                 &Object::of(message.extra.as_ref()).with(SENT, &sent),
             ));
         }
+
         Ok(message.turn(OPENAI.wrap(self.options.clone()), context))
     }
 }
@@ -149,7 +157,8 @@ pub(in crate::doors) fn is_target_of(model: &str, task: &Task) -> bool {
     }
 }
 
-/// A new task's message and context. An end user's context is not trusted, so their messages have to end with their own.
+/// A new task's message and context. An end user's context is not trusted, so their messages have
+/// to end with their own.
 pub(in crate::doors) fn turn_of(
     messages: &[Message],
     is_trusted: bool,
@@ -158,6 +167,7 @@ pub(in crate::doors) fn turn_of(
     if last.role == "user" {
         return Some((last.clone(), earlier));
     }
+
     let text = last
         .parts
         .last()
@@ -166,6 +176,7 @@ pub(in crate::doors) fn turn_of(
         text.filter(|text| !text.is_empty())
             .unwrap_or_else(|| " ".into()),
     )];
+
     let extra = OPENAI.wrap(object! {}.with(IN_CONTEXT, &true));
     is_trusted.then(|| {
         (

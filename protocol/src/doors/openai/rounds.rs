@@ -1,4 +1,5 @@
-//! The calls that a client runs: their ids, and whether the client returns its earlier messages unchanged.
+//! The calls that a client runs: their ids, and whether the client returns its earlier messages
+//! unchanged.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -17,7 +18,8 @@ pub(super) fn call_id(task: TaskId, index: usize) -> String {
     format!("call_{}_{index}", URL_SAFE_NO_PAD.encode(task.as_bytes()))
 }
 
-/// The task and the index in the id of a call, or of a result's call. Earlier releases wrote the task as a UUID.
+/// The task and the index in the id of a call, or of a result's call. Earlier releases wrote the
+/// task as a UUID.
 pub(super) fn read_call_id(part: &Part) -> Option<(TaskId, usize)> {
     let id = part.string("call").or_else(|| part.string("id"))?;
     let (task, index) = id.strip_prefix("call_")?.rsplit_once('_')?;
@@ -48,6 +50,7 @@ pub(super) fn asked_calls(parts: &[Part]) -> Vec<AskedCall<'_>> {
         if part.kind == PartKind::ToolCall {
             by_id.insert(part.string("id").unwrap_or_default(), part);
         }
+
         for question in asked_in(part) {
             let id = own_call(&question).filter(|_| question.kind == QuestionKind::Tool);
             if let Some(call) = id.and_then(|id| by_id.get(id)).copied() {
@@ -61,10 +64,12 @@ pub(super) fn asked_calls(parts: &[Part]) -> Vec<AskedCall<'_>> {
             index += 1;
         }
     }
+
     asked
 }
 
-/// What a part tells a model. Clients write JSON anew, trim texts, and move fields such as `cache_control`.
+/// What a part tells a model. Clients write JSON anew, trim texts, and move fields such as
+/// `cache_control`.
 pub(in crate::doors) fn content_of(part: &Part) -> String {
     match part.kind {
         PartKind::File => part.string("url").unwrap_or_default(),
@@ -87,7 +92,8 @@ pub(in crate::doors) fn content_of(part: &Part) -> String {
     }
 }
 
-/// What a task keeps of the messages that begin it. Of an end user's context, that is the text of user and assistant.
+/// What a task keeps of the messages that begin it. Of an end user's context, that is the text of
+/// user and assistant.
 pub(super) fn substance(messages: &[Message], is_trusted: bool) -> Vec<(&str, String)> {
     let mut kept = Vec::new();
     for (place, message) in messages.iter().enumerate() {
@@ -103,6 +109,7 @@ pub(super) fn substance(messages: &[Message], is_trusted: bool) -> Vec<(&str, St
                 .map(|content| (role, content)),
         );
     }
+
     kept
 }
 
@@ -122,7 +129,8 @@ pub(in crate::doors) fn letters<'a>(parts: impl Iterator<Item = &'a Part>) -> St
         .collect()
 }
 
-/// Whether `rounds` are the task's replies up to the wait at `wait_seq`, with the results that the task has had so far.
+/// Whether `rounds` are the task's replies up to the wait at `wait_seq`, with the results that the
+/// task has had so far.
 pub(super) fn are_unchanged(
     rounds: &[Message],
     task: TaskId,

@@ -78,6 +78,7 @@ fn a_call_is_closed_by_a_result_or_by_the_clients_answer_but_not_by_an_approval(
         open_after([wait(client_tool()), answered("run", json!("Oslo"))]),
         ["b"]
     );
+
     assert_eq!(
         open_after([wait(approval()), answered("ok", json!(true))]),
         ["b", "c"]

@@ -46,6 +46,7 @@ impl File {
             .strip_prefix("data:")
             .filter(|_| is_vague)
             .map_or(declared, essence);
+
         Self {
             name: part.string("name"),
             media_type,
@@ -72,6 +73,7 @@ impl File {
         if !header.ends_with(";base64") {
             return Some(bytes.collect());
         }
+
         let digits = bytes
             .filter(|byte| !byte.is_ascii_whitespace() && *byte != b'=')
             .map(|byte| match byte {
@@ -82,7 +84,8 @@ impl File {
         STANDARD_NO_PAD.decode(digits.collect::<Vec<u8>>()).ok()
     }
 
-    /// The content of a text file, between two marks. The bytes decide, since browsers know few types of text.
+    /// The content of a text file, between two marks. The bytes decide, since browsers know few
+    /// types of text.
     #[must_use]
     pub fn text(&self) -> Option<String> {
         let content = self.content().filter(|_| self.media_type != PDF)?;
@@ -92,6 +95,7 @@ impl File {
             .split_once(',')?
             .0
             .trim_end_matches(";base64");
+
         let has_charset = self.full_type.to_ascii_lowercase().contains("charset");
         let text = decode(
             &content,

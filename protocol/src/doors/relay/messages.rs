@@ -1,7 +1,7 @@
 //! The history of a request, in a form that the strictest providers and chat templates take.
 //!
-//! The user and the assistant alternate, beginning with the user. Each call has a result, and the assistant speaks after
-//! results. Where a stop or a failure has left a gap, a note fills it.
+//! The user and the assistant alternate, beginning with the user. Each call has a result, and the
+//! assistant speaks after results. Where a stop or a failure has left a gap, a note fills it.
 
 use std::borrow::Cow;
 
@@ -32,6 +32,7 @@ impl Claimed {
             .flat_map(Turn::into_messages);
         let mut messages = join_results(all.filter(|message| !is_copy(message)).collect());
         messages.retain(|message| message.role != "tool");
+
         for message in &mut messages {
             if message.role == "assistant" && message.task != Some(self.turn.id) {
                 let fail = |call: String| {
@@ -48,12 +49,14 @@ impl Claimed {
                 );
             }
         }
+
         messages
     }
 }
 
-/// No protocol tells which files a model takes, and one that it refuses would fail every later turn. So a file becomes
-/// text if the first turn with that file which was not stopped has failed. A long text is then cut.
+/// No protocol tells which files a model takes, and one that it refuses would fail every later
+/// turn. So a file becomes text if the first turn with that file which was not stopped has failed.
+/// A long text is then cut.
 fn drop_suspect_content(turns: &mut [Turn]) {
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {
@@ -62,6 +65,7 @@ fn drop_suspect_content(turns: &mut [Turn]) {
             Some(TaskStatus::Completed) => has_failed = false,
             _ => {}
         }
+
         if has_failed {
             // A server's snapshot of the messages would bring all of it back.
             turn.parts.retain(|part| {
@@ -69,6 +73,7 @@ fn drop_suspect_content(turns: &mut [Turn]) {
                     .event(part)
                     .is_none_or(|event| event.kind() != "MESSAGES_SNAPSHOT")
             });
+
             let sent = turn.context.iter_mut().flatten().chain(&mut turn.message);
             let sent = sent.filter(|message| message.role != "assistant");
             sent.flat_map(|message| &mut message.parts)
@@ -110,7 +115,8 @@ fn cut_long_text(part: &mut Part) {
             cut(part.text()).map(|text| part.clone().with_text(text))
         }
         PartKind::Data => cut_field("data").map(|text| part.clone().with("data", &text)),
-        // An agent's server may check an output against its tool's schema, which a cut one would not fit.
+        // An agent's server may check an output against its tool's schema, which a cut one would
+        // not fit.
         PartKind::ToolResult | PartKind::Answer => {
             let field = if part.kind == PartKind::Answer {
                 "value"
@@ -135,7 +141,8 @@ fn cut_long_text(part: &mut Part) {
     }
 }
 
-/// Puts a note where a role is missing. `note` gets its role, its text, and an id that is the same in each request.
+/// Puts a note where a role is missing. `note` gets its role, its text, and an id that is the same
+/// in each request.
 pub fn alternating(
     messages: impl Iterator<Item = Object>,
     note: impl Fn(&str, &str, String) -> Object,
@@ -154,8 +161,10 @@ pub fn alternating(
             }
             last_role = role;
         }
+
         listed.push(message);
     }
+
     listed
 }
 
@@ -172,6 +181,7 @@ pub fn joined(neighbours: &[Object]) -> Object {
     if neighbours.len() == 1 {
         return all;
     }
+
     if neighbours
         .iter()
         .all(|message| message.objects("content").is_empty())
@@ -181,6 +191,7 @@ pub fn joined(neighbours: &[Object]) -> Object {
             .filter_map(|message| message.string("content"));
         return all.with("content", &texts.collect::<Vec<_>>().join("\n\n"));
     }
+
     let items = |message: &Object| match message.string("content") {
         Some(text) => vec![text_item(&text)],
         None => message.objects("content"),

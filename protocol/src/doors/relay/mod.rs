@@ -1,4 +1,5 @@
-//! What the relay does for every protocol: it builds one request from a history, and reads the response as parts.
+//! What the relay does for every protocol: it builds one request from a history, and reads the
+//! response as parts.
 //!
 //! # Layout
 //! * `messages`: a request's history; `files`: the files in it
@@ -41,7 +42,8 @@ const OPERATORS_SETTINGS: &[&str] = &[
     "baseUrl",
     "user",
 ];
-/// What an end user may set at a model's server by default. Unlike an agent's server, it obeys every field that it knows.
+/// What an end user may set at a model's server by default. Unlike an agent's server, it obeys
+/// every field that it knows.
 const OPEN_SETTINGS: &[&str] = &[
     "tools",
     "tool_choice",
@@ -103,7 +105,8 @@ pub struct Claimed {
     pub earlier: Vec<Turn>,
     /// The task's own turn, with the parts that earlier attempts have finished.
     pub turn: Turn,
-    /// The id of the conversation, or else of the task. A name would not do: two users may choose the same.
+    /// The id of the conversation, or else of the task. A name would not do: two users may choose
+    /// the same.
     pub thread: String,
     pub attempt: u64,
     /// Whether the task's input comes from an end user, who may not instruct the model.
@@ -142,6 +145,7 @@ impl Claimed {
             .map(|question| question.id)
             .collect();
         used.insert(String::new());
+
         for question in &mut questions {
             let wanted: String = question.id.chars().take(QUESTION_ID_CHARS_MAX).collect();
             let mut candidates = [wanted.clone()]
@@ -151,6 +155,7 @@ impl Claimed {
                 .find(|id| used.insert(id.clone()))
                 .unwrap_or_default();
         }
+
         questions
     }
 }
@@ -224,7 +229,8 @@ impl Failure {
         )
     }
 
-    /// The failure for an error in a model's stream. Gateways put the provider's HTTP status into its `code`.
+    /// The failure for an error in a model's stream. Gateways put the provider's HTTP status into
+    /// its `code`.
     pub(super) fn of_model(error: &Object, message: String) -> Self {
         let kind = error.kind().into_owned();
         let code = error.get("code").map_or_else(|| kind.clone(), as_text);
@@ -268,8 +274,8 @@ impl Failure {
         object! { "error": error, "retry": self.retry, "retry_in_ms": self.retry_in_ms }
     }
 
-    /// The failure for an HTTP status other than 2xx. `error` is that field of the body, and `should_retry` is the header
-    /// `x-should-retry`, which OpenAI's and Anthropic's clients obey.
+    /// The failure for an HTTP status other than 2xx. `error` is that field of the body, and
+    /// `should_retry` is the header `x-should-retry`, which OpenAI's and Anthropic's clients obey.
     #[must_use]
     pub fn of_status(
         status: u16,
@@ -303,7 +309,8 @@ pub trait Decoder: Send {
     /// Returns the outcome if this event is the last.
     fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal>;
 
-    /// The response has ended, with `data: [DONE]` or without. Returns `None` if the response was cut short.
+    /// The response has ended, with `data: [DONE]` or without. Returns `None` if the response was
+    /// cut short.
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome>;
 
     /// Returns the usage that is not in a part yet. A provider also bills a response that fails.
@@ -339,8 +346,8 @@ impl EarlyEnd {
         }
     }
 
-    /// Reads the finish reason in a task's own output, in either protocol that has one. A reason does not count if the
-    /// answer continued after it.
+    /// Reads the finish reason in a task's own output, in either protocol that has one. A reason
+    /// does not count if the answer continued after it.
     pub fn of_parts(parts: &[Part]) -> Option<Self> {
         let after_last_text = parts.iter().rev().take_while(|part| !part.is_answer_text());
         after_last_text
@@ -363,7 +370,8 @@ impl EarlyEnd {
     }
 }
 
-/// Gemini adds its own word to a finish reason, as in `function_call_filter: MALFORMED_FUNCTION_CALL`.
+/// Gemini adds its own word to a finish reason, as in
+/// `function_call_filter: MALFORMED_FUNCTION_CALL`.
 pub(super) fn is_among(finish_reason: &str, known: &[&str]) -> bool {
     finish_reason.split(':').any(|word| {
         known
@@ -384,6 +392,7 @@ pub fn chunks(parts: impl IntoIterator<Item = Part>) -> Vec<Object> {
             _ => joined.push(part),
         }
     }
+
     let chunk = |part: &Part| {
         let is_plain = Part::new(PartKind::Text).is_continued_by(part)
             && part.text().len() <= JOINED_BYTES_MAX;

@@ -1,4 +1,5 @@
-//! Reads a server's response as its bytes arrive: server-sent events in any of their forms, or one JSON object.
+//! Reads a server's response as its bytes arrive: server-sent events in any of their forms, or one
+//! JSON object.
 
 use super::{Decoder, Failure, Outcome};
 use crate::doors::object::Object;
@@ -7,7 +8,8 @@ use crate::streams::part::Part;
 
 /// As much as a turn's whole output may have by default.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Leaves room for the frame around a part, since a node closes a socket at JSON that nests too deep.
+/// Leaves room for the frame around a part, since a node closes a socket at JSON that nests too
+/// deep.
 const DEPTH_MAX: usize = 56;
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
@@ -16,7 +18,8 @@ pub struct ResponseReader {
     lines: Lines,
     /// The number of the last line that was not blank; 0 before the first.
     last_line: u64,
-    /// Whether the response is one JSON object. The first line decides, since servers label their streams in many ways.
+    /// Whether the response is one JSON object. The first line decides, since servers label their
+    /// streams in many ways.
     is_json: bool,
     has_events: bool,
     has_other_lines: bool,
@@ -56,6 +59,7 @@ impl ResponseReader {
                     "an event in the server's response has more than 32 MiB, which is the limit",
                 )));
             };
+
             let line = line.map(|(number, line)| (number, line.to_vec()));
             // Blank lines, which end an event, show only as gaps in the numbers.
             let follows_blank = line
@@ -68,6 +72,7 @@ impl ResponseReader {
             {
                 return Some(outcome);
             }
+
             let (number, line) = line?;
             self.add_line(&line);
             self.last_line = number;
@@ -79,6 +84,7 @@ impl ResponseReader {
             line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
             self.is_json = line.trim_ascii_start().starts_with(b"{");
         }
+
         // Some builds of llama.cpp send an error in a field of its own.
         if let Some(error) = line
             .strip_prefix(b"error:")
@@ -89,6 +95,7 @@ impl ResponseReader {
                 .extend([&b"{\"error\":"[..], error, b"}\n"].concat());
             return;
         }
+
         let Some(data) = line.strip_prefix(b"data:").or(self.is_json.then_some(line)) else {
             let fields = [":", "event:", "id:", "retry:"];
             self.has_other_lines |= !fields
@@ -96,6 +103,7 @@ impl ResponseReader {
                 .any(|field| line.starts_with(field.as_bytes()));
             return;
         };
+
         self.has_events = true;
         self.data.extend_from_slice(data);
         self.data.push(b'\n');
@@ -137,12 +145,14 @@ impl ResponseReader {
     fn last_outcome(&mut self, parts: &mut Vec<Part>) -> Option<Outcome> {
         self.lines.end();
         let mut outcome = self.push(b"", parts);
+
         // The last event may lack its blank line, but half an event is a lost connection.
         if self.data.trim_ascii() == b"[DONE]"
             || serde_json::from_slice::<serde::de::IgnoredAny>(&self.data).is_ok()
         {
             outcome = outcome.or_else(|| self.dispatch(parts));
         }
+
         let outcome = outcome.or_else(|| self.decoder.end(false, parts));
         parts.extend(self.decoder.take_usage());
         outcome

@@ -1,4 +1,5 @@
-//! What the relay does for every protocol: broken responses, forged requests, and the chunks that it writes.
+//! What the relay does for every protocol: broken responses, forged requests, and the chunks that
+//! it writes.
 
 use serde_json::{Value, json};
 
@@ -96,12 +97,14 @@ fn a_response_means_the_same_in_every_form_of_events_and_cut_at_any_byte() {
             "{}",
             server.protocol
         );
+
         assert_eq!(
             expected.outcome,
             Outcome::Completed(None),
             "{}",
             server.protocol
         );
+
         let with_other_lines =
             format!("\u{FEFF}: hi\n{plain}").replace("data: {", "event: e\nid: 1\ndata:{\ndata: ");
         for form in [
@@ -150,6 +153,7 @@ fn a_malformed_response_fails_the_task() {
             json!(too_deep),
         ];
         let failures = events.map(|event| server.fails_at(&sse(&[event])));
+
         for failure in failures
             .into_iter()
             .chain([server.responds("<html>").failure()])
@@ -188,6 +192,7 @@ fn only_408_429_and_5xx_are_tried_again() {
             "{status}"
         );
     }
+
     for status in [301, 400, 401, 404] {
         let failure = Failure::of_status(status, "", &Object::default(), None);
         assert_eq!(
@@ -294,6 +299,7 @@ fn a_backends_instructions_are_passed_on_and_an_end_users_are_not() {
         value(claimed.options(Protocol("p"), &["id"])),
         json!({ "system": "Sell.", "mood": "calm" })
     );
+
     claimed.is_of_end_user = true;
     assert_eq!(
         value(claimed.options(Protocol("p"), &["id"])),
@@ -313,6 +319,7 @@ fn an_end_user_sets_only_what_the_operator_allows() {
         &["TAGS"],
         &["HEAT"],
     ];
+
     for (server, usual) in servers().into_iter().zip(usual) {
         let passed = |end_user_fields: Option<Vec<String>>| {
             let mut claimed = Claimed {
@@ -321,12 +328,14 @@ fn an_end_user_sets_only_what_the_operator_allows() {
                 ..claimed_after(json!([]))
             };
             claimed.turn.options = Some(Json::of(&options));
+
             let body = value((server.exchange)(&claimed).0).to_string();
             let all = ["COST", "PLACE", "PAYER", "HEAT", "STATE", "TAGS"];
             all.into_iter()
                 .filter(|word| body.contains(*word))
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(passed(None), usual, "{}", server.protocol);
         assert_eq!(
             passed(Some(vec!["metadata".into()])),

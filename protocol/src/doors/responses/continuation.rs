@@ -87,7 +87,8 @@ impl<'a> Exchanged<'a> {
         })
     }
 
-    /// Leaves out the answers that the task has had. To ignore another answer would give the output for the wrong one.
+    /// Leaves out the answers that the task has had. To ignore another answer would give the output
+    /// for the wrong one.
     fn new_among(&self, given: Given) -> Result<Vec<Answer>, Refusal> {
         let mut new = Vec::new();
         for answer in given.into_values() {
@@ -103,10 +104,12 @@ impl<'a> Exchanged<'a> {
                 }
             }
         }
+
         Ok(new)
     }
 
-    /// Goes on after the round at `place`. With a question of that round left open, the next response would never end.
+    /// Goes on after the round at `place`. With a question of that round left open, the next
+    /// response would never end.
     fn continued(&self, place: usize, given: Given) -> Result<Continuation, Refusal> {
         let mut asked = self
             .rounds
@@ -118,11 +121,13 @@ impl<'a> Exchanged<'a> {
             let message = "must answer every `function_call` and `mcp_approval_request` of the previous response";
             return Err(invalid("input", message));
         }
+
         let answers = self.new_among(given)?;
         if matches!(self.task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
             let message = "the task is no longer waiting for these tool results or approvals. Send a new message";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
+
         Ok(Continuation {
             answers,
             response: Some(ResponseId {
@@ -132,7 +137,8 @@ impl<'a> Exchanged<'a> {
         })
     }
 
-    /// The answers in the items that follow a task's first request. `None` if one of those items is not the task's.
+    /// The answers in the items that follow a task's first request. `None` if one of those items is
+    /// not the task's.
     fn answers_among(&self, messages: &[Message]) -> Option<Given> {
         let mut given = Given::new();
         let mut prompted: Option<&Asked<'_>> = None;
@@ -157,6 +163,7 @@ impl<'a> Exchanged<'a> {
                 _ => return None,
             }
         }
+
         Some(given)
     }
 }
@@ -176,6 +183,7 @@ fn letters_with_prompts(parts: &[Part], rounds: &[Round<'_>]) -> String {
         }
         after_seq = round.seq;
     }
+
     text
 }
 
@@ -204,8 +212,8 @@ impl Request {
         }
     }
 
-    /// For a request that sends all items again. `None` if it has another model than the task, or other items than the
-    /// task has had and written. The task needs its input.
+    /// For a request that sends all items again. `None` if it has another model than the task, or
+    /// other items than the task has had and written. The task needs its input.
     pub fn with_history(
         &self,
         task: &Task,
@@ -221,6 +229,7 @@ impl Request {
         let (round, earlier) = exchanged.rounds.get(..=place)?.split_last()?;
         let mut asked_earlier = earlier.iter().flat_map(|round| &round.asked);
         let has_results = asked_earlier.all(|asked| given.contains_key(&asked.index));
+
         // Many clients return only the calls, and some return a prompt without its id.
         let written = later
             .iter()
@@ -234,7 +243,8 @@ impl Request {
         (is_same && has_results && has_text).then(|| exchanged.continued(place, given))
     }
 
-    /// For a request that has only what is new since `task`, the previous response's or the conversation's current turn.
+    /// For a request that has only what is new since `task`, the previous response's or the
+    /// conversation's current turn.
     pub fn after(&self, task: &Task, parts: &[Part]) -> Result<Continuation, Refusal> {
         let exchanged = Exchanged::of(task, parts);
         let given = self.new_answers(&exchanged)?;
@@ -249,6 +259,7 @@ impl Request {
                 .last_answered(&given)
                 .or_else(|| exchanged.rounds.iter().position(is_waiting)),
         };
+
         let asked = place
             .and_then(|place| exchanged.rounds.get(place))
             .map_or(&[][..], |round| &round.asked[..]);
@@ -261,8 +272,10 @@ impl Request {
                 "has a tool result or approval that the previous response did not request. Remove that item",
             ));
         }
+
         let said = self.said();
         let is_same_target = is_target_of(&self.model, task);
+
         // After the task's end, a message can only repeat its answer.
         let takes_text = |asked: &&Asked<'_>| {
             asked.form == Form::Prompt
@@ -315,6 +328,7 @@ impl Request {
                 _ => {}
             }
         }
+
         Ok(given)
     }
 }

@@ -1,5 +1,5 @@
-//! Asks a Responses server for a response to the history, and reads its events as parts. The server stores nothing, so
-//! any relay can make the next request to any replica.
+//! Asks a Responses server for a response to the history, and reads its events as parts. The server
+//! stores nothing, so any relay can make the next request to any replica.
 
 use std::collections::HashSet;
 
@@ -41,6 +41,7 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     let mut include: Vec<String> = options.json("include").parse().unwrap_or_default();
     include.retain(|name| name != ENCRYPTED_REASONING);
     include.push(ENCRYPTED_REASONING.into());
+
     let input = prompt::input(history, claimed);
     let body = object! { "model": model, "input": input, "stream": true, "store": false, "include": include };
     (
@@ -52,7 +53,8 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     )
 }
 
-/// The request to send instead, if a server has refused encrypted reasoning. OpenAI does so for models that do not reason.
+/// The request to send instead, if a server has refused encrypted reasoning. OpenAI does so for
+/// models that do not reason.
 #[must_use]
 pub fn without_encrypted_reasoning(body: &Object) -> Object {
     let mut include: Vec<String> = body.json("include").parse().unwrap_or_default();
@@ -76,7 +78,8 @@ fn failure(error: &Object) -> Failure {
     Failure::of_model(error, message)
 }
 
-/// The names by which events refer to an item. Some servers leave one of them out, and some change ids between events.
+/// The names by which events refer to an item. Some servers leave one of them out, and some change
+/// ids between events.
 fn names_in(event: &Object) -> impl Iterator<Item = String> + use<> {
     let id = event
         .string("item_id")
@@ -110,7 +113,8 @@ struct EventDecoder {
 }
 
 impl EventDecoder {
-    /// A message gets its own part if it has a phase or follows other text, because its citations count from its start.
+    /// A message gets its own part if it has a phase or follows other text, because its citations
+    /// count from its start.
     fn begin_message(&mut self, item: &Object, parts: &mut Vec<Part>) {
         self.end_message(parts);
         if self.has_text || item.has("phase") {
@@ -142,7 +146,8 @@ impl EventDecoder {
         }
     }
 
-    /// Writes what the deltas of a message lacked: its citations, or everything if it was not streamed.
+    /// Writes what the deltas of a message lacked: its citations, or everything if it was not
+    /// streamed.
     fn whole_message(&mut self, item: &Object, is_streamed: bool, parts: &mut Vec<Part>) {
         let pieces = item.objects("content");
         if !is_streamed {
@@ -155,6 +160,7 @@ impl EventDecoder {
                     .for_each(|text| self.refuse(&text, parts));
             }
         }
+
         self.end_message(parts);
         let mut chars = 0;
         for piece in &pieces {
@@ -227,6 +233,7 @@ impl EventDecoder {
             }
             _ => self.others.push(RESPONSES.raw(item)),
         }
+
         None
     }
 
@@ -244,6 +251,7 @@ impl EventDecoder {
             ("failed", _) => return Outcome::Failed(failure(&response.object("error"))),
             (status, "") | (_, status) => return Outcome::Failed(Failure::cut_short(status)),
         }
+
         for item in response.objects("output") {
             if !self.read_kinds.contains(&*item.kind())
                 && let Some(failure) = self.item(&item, false, parts)
@@ -251,15 +259,18 @@ impl EventDecoder {
                 return Outcome::Failed(failure);
             }
         }
+
         self.end_message(parts);
         if early_end == Some(EarlyEnd::ContentFilter) && !self.has_refused {
             parts.push(refusal(FILTERED));
         }
+
         parts.append(&mut self.others);
         parts.extend(summary(
             &std::mem::take(&mut self.usage),
             early_end.map(EarlyEnd::finish_reason),
         ));
+
         // A limit or a filter may have cut the calls short.
         if early_end.is_none() && !self.calls.is_empty() {
             self.ask(parts)
@@ -275,6 +286,7 @@ impl EventDecoder {
             if !are_whole(&arguments) || item.text("status") == "incomplete" {
                 return Outcome::Failed(Failure::cut_call());
             }
+
             let sent_id = item
                 .string("call_id")
                 .or_else(|| item.string("id"))
@@ -297,11 +309,13 @@ impl EventDecoder {
                 });
             }
         }
+
         Outcome::Asking(questions)
     }
 }
 
-/// The end of a response in the form of chat completions, which the relay's meters and the doors read.
+/// The end of a response in the form of chat completions, which the relay's meters and the doors
+/// read.
 fn summary(usage: &Object, finish_reason: Option<&str>) -> Option<Part> {
     object! { "usage": chat_usage(usage).unless_empty(), "finish_reason": finish_reason }
         .unless_empty()
@@ -368,6 +382,7 @@ impl Decoder for EventDecoder {
             }
             _ => {}
         }
+
         Ok(None)
     }
 

@@ -1,8 +1,8 @@
-//! Writes parts as the events of one response, or as the whole response. A stream is always written from the task's first
-//! chunk, so its events have the same numbers at each reading.
+//! Writes parts as the events of one response, or as the whole response. A stream is always written
+//! from the task's first chunk, so its events have the same numbers at each reading.
 //!
-//! All text of one phase is one message, since the Agents SDK takes only the last message for the answer. The worker's own
-//! calls are left out, or the client would run them.
+//! All text of one phase is one message, since the Agents SDK takes only the last message for the
+//! answer. The worker's own calls are left out, or the client would run them.
 
 use std::collections::HashMap;
 
@@ -49,7 +49,8 @@ pub struct ResponseEncoder {
     ended: Option<Object>,
 }
 
-/// OpenAI has an error's fields in the event itself, and the Open Responses specification has them in `error`.
+/// OpenAI has an error's fields in the event itself, and the Open Responses specification has them
+/// in `error`.
 fn error_event(code: &str, message: &str) -> Object {
     let body = error("server_error", code, message, None);
     body.object("error").or(body).with("type", "error")
@@ -116,6 +117,7 @@ impl ResponseEncoder {
             (None, Some(ending)) => self.end(parts, ending, events),
             (None, None) => self.close_all("in_progress", events),
         }
+
         let is_queued = self.head.is_queued && parts.is_empty();
         self.ended
             .take()
@@ -167,6 +169,7 @@ impl ResponseEncoder {
         {
             self.close_reasoning("completed", events);
         }
+
         let (_, item) = self.reasoning.get_or_insert_with(|| {
             (
                 seq,
@@ -201,6 +204,7 @@ impl ResponseEncoder {
         if begins_text && !is_refusal(part) {
             self.enter_phase(phase_of(part), events);
         }
+
         let (open, content) = if is_refusal(part) {
             (&mut self.refusal, Content::Refusal)
         } else {
@@ -214,9 +218,11 @@ impl ResponseEncoder {
                 events,
             )
         });
+
         if begins_text {
             item.part_start = item.text.len();
         }
+
         if part.kind == PartKind::File {
             let annotation = citation(part, item.text.chars().count());
             self.items.annotate(item, annotation, events);
@@ -255,7 +261,8 @@ impl ResponseEncoder {
         }
     }
 
-    /// Ends the response with its questions. An approval is put into words too, since its item has no field for a prompt.
+    /// Ends the response with its questions. An approval is put into words too, since its item has
+    /// no field for a prompt.
     fn ask(&mut self, round: &Round<'_>, events: &mut Vec<Object>) {
         let mut has_text = self.message.is_some();
         self.close_all("completed", events);
@@ -267,6 +274,7 @@ impl ResponseEncoder {
                 } else {
                     ""
                 };
+
                 let mut item = self.items.open(
                     Content::Text,
                     PROMPT.write(self.head.id.task, asked.index),
@@ -277,10 +285,12 @@ impl ResponseEncoder {
                     .extend(&mut item, &format!("{gap}{prompt}"), events);
                 self.items.close(&item, "completed", events);
             }
+
             if let Some(item) = self.asking_item(asked) {
                 self.items.add(item, events);
             }
         }
+
         self.finish("response.completed", self.response("completed"), events);
     }
 
@@ -346,35 +356,42 @@ impl Encoder for ResponseEncoder {
                 .push(error_event("stream_restarted", RESTARTED).with("sequence_number", &number));
             return Flow::End;
         }
+
         if let Some((_, item)) = self.reasoning.take_if(|(seq, _)| is_discarded(*seq)) {
             self.items.take_back(&item, events);
         }
+
         for (_, index) in self
             .closed_reasoning
             .extract_if(.., |(seq, _)| is_discarded(*seq))
         {
             self.items.forget(index);
         }
+
         if loses_text {
             for item in std::mem::take(&mut self.closed_messages) {
                 self.items.take_back(&item, events);
                 self.items.forget(item.index);
             }
+
             for item in [self.message.take(), self.refusal.take()]
                 .into_iter()
                 .flatten()
             {
                 self.items.take_back(&item, events);
             }
+
             for part in kept.iter().filter(|part| is_in_message(part)) {
                 self.sent.remove(&seq_of(part));
                 self.part(part, events);
             }
         }
+
         Flow::Continue
     }
 
-    /// A client that cannot take text back keeps both versions, or it could not use a server that replaces its drafts.
+    /// A client that cannot take text back keeps both versions, or it could not use a server that
+    /// replaces its drafts.
     fn take_back_replaced(&mut self, kept: &[Part], replaced: &[Part], events: &mut Vec<Object>) {
         if self.takes_text_back {
             self.restart(kept, replaced, events);
@@ -390,7 +407,8 @@ impl Encoder for ResponseEncoder {
         Flow::End
     }
 
-    /// Only a task's last response has its usage. Clients add up the usage of responses, and a task has only one sum.
+    /// Only a task's last response has its usage. Clients add up the usage of responses, and a task
+    /// has only one sum.
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         let is_completed = ending.status == TaskStatus::Completed;
         let is_output = |part: &&Part| {
@@ -404,6 +422,7 @@ impl Encoder for ResponseEncoder {
         {
             self.say(output, &text_or_data(output).unwrap_or_default(), events);
         }
+
         let early_end = EarlyEnd::of_parts(parts);
         let is_whole = is_completed && early_end.is_none();
         self.close_all(if is_whole { "completed" } else { "incomplete" }, events);
@@ -442,7 +461,8 @@ impl Encoder for ResponseEncoder {
     }
 }
 
-/// The body of the error for a client that has waited for this response, if its task did not complete.
+/// The body of the error for a client that has waited for this response, if its task did not
+/// complete.
 #[must_use]
 pub fn error_of(response: &Object) -> Option<Object> {
     let cause = response.object("error").unless_empty()?;

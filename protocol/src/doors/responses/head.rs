@@ -11,7 +11,8 @@ use crate::streams::part::Part;
 use crate::tasks::record::questions::Respondent;
 use crate::tasks::record::{Task, TaskStatus};
 
-/// The options that a response repeats, with their values if the request had none. Strict clients require them all.
+/// The options that a response repeats, with their values if the request had none. Strict clients
+/// require them all.
 const REPEATED: &str = r#"{"instructions":null,"tools":[],"tool_choice":"auto","parallel_tool_calls":true,
     "truncation":"disabled","temperature":1,"top_p":1,"presence_penalty":0,"frequency_penalty":0,"top_logprobs":0,
     "reasoning":null,"max_output_tokens":null,"max_tool_calls":null,"store":true,"background":false,
@@ -57,6 +58,7 @@ fn repeated(options: &Object) -> Object {
         .into_iter()
         .map(whole_tool)
         .collect();
+
     let reasoning = options
         .object("reasoning")
         .unless_empty()
@@ -65,6 +67,7 @@ fn repeated(options: &Object) -> Object {
         .object("text")
         .without(&[])
         .or(object! { "format": object! { "type": "text" } });
+
     object! { "tools": tools, "reasoning": reasoning, "text": text }
         .or(given)
         .or(usual)
@@ -84,6 +87,7 @@ impl Head {
             Some(number) => Json::of(&ResponseId { number, ..id }),
             None => first.json("previous_response_id"),
         };
+
         let fields = object! {
             "id": id,
             "object": "response",
@@ -92,6 +96,7 @@ impl Head {
             "previous_response_id": previous,
             "conversation": first.string("conversation").map(|name| object! { "id": name }),
         };
+
         let nullable = [
             "previous_response_id",
             "completed_at",

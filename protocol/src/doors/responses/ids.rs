@@ -124,6 +124,7 @@ mod tests {
         for id in [ResponseId::first(task), ResponseId { task, number: 12 }] {
             assert_eq!(ResponseId::read(&id.to_string()), Some(id));
         }
+
         assert_eq!(PROMPT.read(&PROMPT.write(task, 3)), Some((task, 3)));
         assert_eq!(PROMPT.read(&MESSAGE.write(task, 3)), None);
         for other in [

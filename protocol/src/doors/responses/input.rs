@@ -16,7 +16,8 @@ use crate::files::file::UNKNOWN_TYPE;
 use crate::files::references::Reference;
 use crate::streams::part::{Part, PartKind};
 
-/// How the types of the tools and items begin that only OpenAI's own service has. A refusal names these.
+/// How the types of the tools and items begin that only OpenAI's own service has. A refusal names
+/// these.
 const HOSTED: &[&str] = &[
     "apply_patch",
     "code_interpreter",
@@ -133,6 +134,7 @@ fn read_message(item: &Object) -> Result<Message, Refusal> {
             "must be `user`, `assistant`, `system` or `developer`",
         ));
     }
+
     let mut parts = match item.string("content") {
         Some(text) => vec![Part::of_text(text)],
         None => read_each(item, "content", read_content)?,
@@ -143,6 +145,7 @@ fn read_message(item: &Object) -> Result<Message, Refusal> {
             .map(|part| RESPONSES.with_extra(part, item.only(&["phase"])))
             .collect();
     }
+
     let id = item
         .string("id")
         .filter(|id| role == "assistant" && PROMPT.read(id).is_some());
@@ -157,6 +160,7 @@ fn read_output(item: &Object) -> Result<Json, Refusal> {
     if let Some(text) = item.string("output") {
         return Ok(Json::of(&text));
     }
+
     let content = item.list("output").ok().filter(|_| item.has("output"));
     let content =
         content.ok_or_else(|| invalid("output", "must be a string, or a list of content parts"))?;
@@ -168,6 +172,7 @@ fn read_output(item: &Object) -> Result<Json, Refusal> {
                 .collect::<String>(),
         ));
     }
+
     Ok(item.json("output"))
 }
 
@@ -204,6 +209,7 @@ fn read_file(content: &Object) -> Result<Part, Refusal> {
         .chain(path)
         .any(is_pdf)
         .then_some(PDF);
+
     let url = match address {
         Some(url) => url,
         None => match content.required::<String>("file_data")? {
@@ -223,6 +229,7 @@ fn reference_in(content: &Object) -> Result<Option<String>, Refusal> {
     let Some(id) = content.optional::<String>("file_id")? else {
         return Ok(None);
     };
+
     let reference = id
         .parse::<FileId>()
         .ok()
@@ -248,7 +255,8 @@ pub(super) fn answered_by(message: &Message) -> Option<(TaskId, usize, Form)> {
     Some((task, index, form))
 }
 
-/// Messages in the form of a turn's context, in which one message has all that the assistant did between two of the user's.
+/// Messages in the form of a turn's context, in which one message has all that the assistant did
+/// between two of the user's.
 pub(super) fn as_context(messages: &[Message]) -> Result<Vec<Message>, Refusal> {
     let mut calls = HashSet::new();
     let mut context: Vec<Message> = Vec::new();
@@ -269,6 +277,7 @@ pub(super) fn as_context(messages: &[Message]) -> Result<Vec<Message>, Refusal> 
                 "must match an earlier `function_call` in `input` or in the previous response";
             return Err(invalid(&format!("input[{place}].call_id"), message));
         }
+
         let role = if sent.role == "tool" {
             "assistant"
         } else {
@@ -280,5 +289,6 @@ pub(super) fn as_context(messages: &[Message]) -> Result<Vec<Message>, Refusal> 
             _ => context.push(message(role, parts)),
         }
     }
+
     Ok(context)
 }

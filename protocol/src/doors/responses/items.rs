@@ -9,7 +9,8 @@ use crate::doors::object::{Object, object};
 pub(super) enum Content {
     Text,
     Refusal,
-    /// Written as a summary, whose events have the same names at OpenAI and in the Open Responses specification.
+    /// Written as a summary, whose events have the same names at OpenAI and in the Open Responses
+    /// specification.
     Reasoning,
 }
 
@@ -129,6 +130,7 @@ impl Items {
         } else {
             format!("{id}-{index}")
         };
+
         let item = Growing {
             content,
             id,
@@ -138,6 +140,7 @@ impl Items {
             part_start: 0,
             annotations: Vec::new(),
         };
+
         self.emit(events, || {
             item_event("added", index, &item.item("in_progress", &[]))
         });
@@ -172,7 +175,8 @@ impl Items {
         self.done[item.index] = Some(whole);
     }
 
-    /// Closes an item as empty. Its text gets no last event, at which Python's client would parse it.
+    /// Closes an item as empty. Its text gets no last event, at which Python's client would parse
+    /// it.
     pub fn take_back(&mut self, item: &Growing, events: &mut Vec<Object>) {
         self.emit(events, || {
             item_event("done", item.index, &item.item("incomplete", &[]))
@@ -196,6 +200,7 @@ impl Items {
                 let kind = format!("response.function_call_arguments.{change}");
                 object! { "type": kind, "item_id": item.json("id"), "output_index": index }
             };
+
             self.emit(events, || item_event("added", index, &begun));
             self.emit(events, || {
                 event("delta").with("delta", &item.json("arguments"))
@@ -206,6 +211,7 @@ impl Items {
         } else {
             self.emit(events, || item_event("added", index, &item));
         }
+
         self.emit(events, || item_event("done", index, &item));
         self.done.push(Some(item));
     }

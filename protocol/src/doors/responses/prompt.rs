@@ -1,5 +1,5 @@
-//! A history as the `input` of the relay's request. It is written as messages of chat completions first, which have the
-//! same rules for roles, files and the ids of calls.
+//! A history as the `input` of the relay's request. It is written as messages of chat completions
+//! first, which have the same rules for roles, files and the ids of calls.
 
 use std::collections::HashMap;
 
@@ -43,6 +43,7 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
                 .for_each(hide_providers_file);
         }
     }
+
     let mut items = Vec::new();
     let mut replaced = Vec::new();
     for message in messages::write(&history, claimed, true) {
@@ -55,12 +56,14 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
             }
             continue;
         }
+
         items.extend(
             message
                 .objects(REASONING_ITEMS)
                 .into_iter()
                 .filter(|item| item.kind() == "reasoning"),
         );
+
         items.extend(message_items(&message));
         for call in message.objects("tool_calls") {
             if call.has(ITEMS) {
@@ -74,6 +77,7 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
             }
         }
     }
+
     items
 }
 
@@ -97,13 +101,15 @@ fn keep_linked_pdf(part: &mut Part) {
     }
 }
 
-/// Gives each approval request that has an answer, but no result, the items that tell the server that answer.
+/// Gives each approval request that has an answer, but no result, the items that tell the server
+/// that answer.
 fn answer_approvals(parts: &mut [Part]) {
     let open = open_calls(parts);
     let questions = parts.iter().flat_map(asked_in);
     let calls: HashMap<String, String> = questions
         .filter_map(|question| Some((question.id.clone(), own_call(&question)?.to_owned())))
         .collect();
+
     for place in 0..parts.len() {
         let answer = &parts[place];
         let id = answer
@@ -112,12 +118,14 @@ fn answer_approvals(parts: &mut [Part]) {
         let Some(id) = id.filter(|id| answer.kind == PartKind::Answer && open.contains(id)) else {
             continue;
         };
+
         let verdict = object! { "type": "mcp_approval_response", "approve": answer.is("value"), "reason": answer.get("reason") };
         let is_meant =
             |part: &Part| part.kind == PartKind::ToolCall && part.string("id").as_ref() == Some(id);
         let Some(call) = parts[..place].iter().rposition(is_meant) else {
             continue;
         };
+
         let Some(request) = RESPONSES
             .extra(&parts[call])
             .object(APPROVAL_REQUEST)
@@ -125,11 +133,13 @@ fn answer_approvals(parts: &mut [Part]) {
         else {
             continue;
         };
+
         let items = [
             request.clone(),
             verdict.with("approval_request_id", &request.json("id")),
         ];
         parts[call] = OPENAI.with_extra(parts[call].clone(), Object::default().with(ITEMS, &items));
+
         // A call without a result would be left out.
         parts[place] = Part::new(PartKind::ToolResult)
             .with("call", id)
@@ -145,6 +155,7 @@ fn output(result: &Object) -> Json {
     if pieces.is_empty() || !pieces.iter().all(is_content) {
         return result.json("content");
     }
+
     Json::of(
         &pieces
             .iter()

@@ -48,6 +48,7 @@ impl Reference {
                 .into_iter()
                 .find_map(|form| form.read(id))
         })?;
+
         Some(Self {
             place,
             id: id.to_owned(),
@@ -92,12 +93,14 @@ impl References {
             unresolved
                 .push(Reference::read(place, &item.text("id")).ok_or_else(|| not_found(place))?);
         }
+
         if unresolved.len() > REFERENCES_MAX {
             return Err(invalid(
                 "input",
                 &format!("must have at most {REFERENCES_MAX} item references. {ADVICE}"),
             ));
         }
+
         Ok((!unresolved.is_empty()).then_some(Self {
             input,
             unresolved,
@@ -105,7 +108,8 @@ impl References {
         }))
     }
 
-    /// The next task to pass to [`Self::resolve`], and the error to return if the client cannot read that task.
+    /// The next task to pass to [`Self::resolve`], and the error to return if the client cannot
+    /// read that task.
     #[must_use]
     pub fn next_task(&self) -> Option<(TaskId, Refusal)> {
         self.unresolved
@@ -121,6 +125,7 @@ impl References {
             .unresolved
             .extract_if(.., |reference| reference.task == task.id)
             .collect();
+
         for reference in own {
             let number = reference.response_number(&rounds);
             let items = responses.entry(number).or_insert_with(|| {
@@ -137,6 +142,7 @@ impl References {
             self.added_bytes += item.bytes();
             self.input[reference.place] = item;
         }
+
         Ok(())
     }
 

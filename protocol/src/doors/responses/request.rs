@@ -16,7 +16,8 @@ use crate::files::references::Reference;
 use crate::streams::part::Part;
 use crate::tasks::record::Task;
 
-/// The option with the system messages that `instructions` includes. It is not in the message, which an end user reads.
+/// The option with the system messages that `instructions` includes. It is not in the message,
+/// which an end user reads.
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
 /// The fields of a request that are no options.
@@ -71,12 +72,14 @@ fn read_options(body: &Object) -> Result<Object, Refusal> {
     if !matches!(body.json("context_management").as_str(), "null" | "[]") {
         return Err(no_compaction().named("context_management"));
     }
+
     if body.has("prompt") {
         return Err(invalid(
             "prompt",
             "is not supported: Muster has no stored prompts. Send the prompt's text in the `instructions` field",
         ));
     }
+
     body.optional::<String>("instructions")?;
     body.optional::<bool>("store")?;
     let tools: Vec<Object> = read_each(body, "tools", read_tool)?
@@ -98,6 +101,7 @@ impl Request {
         if messages.is_empty() {
             return Err(invalid("input", "must be a string or a non-empty list"));
         }
+
         let previous = body.optional::<String>("previous_response_id")?;
         let previous = previous
             .map(|id| ResponseId::read(&id).ok_or_else(no_such_previous))
@@ -111,12 +115,14 @@ impl Request {
                 "must be a conversation name, or an object whose `id` field is the conversation name",
             ));
         }
+
         if previous.is_some() && conversation.is_some() {
             return Err(invalid(
                 "conversation",
                 "cannot be combined with `previous_response_id`",
             ));
         }
+
         Ok(Self {
             model,
             is_streamed: body.optional("stream")?.unwrap_or(false),
@@ -142,7 +148,8 @@ impl Request {
             .collect()
     }
 
-    /// Whether a request that names no conversation begins one. A client that sends its history would begin one each time.
+    /// Whether a request that names no conversation begins one. A client that sends its history
+    /// would begin one each time.
     #[must_use]
     pub fn begins_conversation(&self) -> bool {
         self.options.json("store").as_str() != "false"
@@ -152,8 +159,8 @@ impl Request {
                 .all(|message| message.role != "assistant")
     }
 
-    /// What a task's message keeps of the request. Unlike the options, no later request replaces it.
-    /// `items` and `digest` tell whether a later request begins with the same items.
+    /// What a task's message keeps of the request. Unlike the options, no later request replaces
+    /// it. `items` and `digest` tell whether a later request begins with the same items.
     fn extra(&self) -> Object {
         object! {
             "model": self.model,
@@ -175,14 +182,15 @@ impl Request {
         Ok(message.turn(RESPONSES.wrap(self.options.clone()), context))
     }
 
-    /// The options for a request that adds to a history. Its system messages are instructions, as a turn has no place for them.
+    /// The options for a request that adds to a history. Its system messages are instructions, as a
+    /// turn has no place for them.
     #[must_use]
     pub fn later_options(&self, is_trusted: bool) -> Object {
         self.with_system_texts(is_trusted, Vec::new())
     }
 
-    /// Likewise, for a request that answers a task. The system messages of that task's earlier requests go on applying.
-    /// The task needs its input.
+    /// Likewise, for a request that answers a task. The system messages of that task's earlier
+    /// requests go on applying. The task needs its input.
     #[must_use]
     pub fn options_for_answers(&self, is_trusted: bool, task: &Task) -> Object {
         let earlier = RESPONSES.fields_in(TurnInput::of_task(task).options.as_ref());
@@ -201,6 +209,7 @@ impl Request {
             .filter(|message| is_trusted && message.is_system());
         texts
             .extend(system.map(|message| message.parts.iter().map(Part::text).collect::<String>()));
+
         let all: Vec<String> = self
             .options
             .string("instructions")
@@ -224,7 +233,8 @@ impl Request {
         each.join(&Part::of_text("\n\n".into()))
     }
 
-    /// The turn for a request that adds to a history. `lone` is the previous task, if that is in no conversation.
+    /// The turn for a request that adds to a history. `lone` is the previous task, if that is in no
+    /// conversation.
     #[must_use]
     pub fn later_turn(&self, is_trusted: bool, lone: Option<Turn>) -> TurnRequest {
         let earlier = lone

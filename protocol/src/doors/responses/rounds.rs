@@ -1,5 +1,5 @@
-//! The questions at which a task's responses end. They follow from its `wait` parts alone, so a response stays the same
-//! whoever answers, and whenever it is read.
+//! The questions at which a task's responses end. They follow from its `wait` parts alone, so a
+//! response stays the same whoever answers, and whenever it is read.
 
 use std::collections::HashMap;
 use std::slice;
@@ -37,14 +37,16 @@ impl Asked<'_> {
     }
 }
 
-/// The questions with which one response ends: a wait's calls and approvals together, or one of its other questions.
+/// The questions with which one response ends: a wait's calls and approvals together, or one of its
+/// other questions.
 pub(super) struct Round<'a> {
     /// The seq of the `wait` part.
     pub seq: u64,
     pub asked: Vec<Asked<'a>>,
 }
 
-/// Whose questions a task's responses show. A response for a user goes on while the task waits for the app's staff.
+/// Whose questions a task's responses show. A response for a user goes on while the task waits for
+/// the app's staff.
 pub(super) const fn respondent_of(task: &Task) -> Respondent {
     if task.external_client.is_some() {
         Respondent::Client
@@ -70,6 +72,7 @@ pub(super) fn rounds_in(parts: &[Part], respondent: Respondent) -> Vec<Round<'_>
         if part.kind == PartKind::ToolCall {
             calls.insert(part.string("id").unwrap_or_default(), part);
         }
+
         let questions = asked_in(part);
         let first = count;
         count += questions.len();
@@ -86,6 +89,7 @@ pub(super) fn rounds_in(parts: &[Part], respondent: Respondent) -> Vec<Round<'_>
                 call,
             }
         });
+
         let (prompted, together): (Vec<_>, Vec<_>) =
             all.partition(|asked| asked.form == Form::Prompt);
         let groups = [together]
@@ -97,5 +101,6 @@ pub(super) fn rounds_in(parts: &[Part], respondent: Respondent) -> Vec<Round<'_>
             asked,
         }));
     }
+
     rounds
 }

@@ -1,4 +1,5 @@
-//! A client's settings in the form of chat completions and back, so that either kind of client can use either kind of server.
+//! A client's settings in the form of chat completions and back, so that either kind of client can
+//! use either kind of server.
 
 use super::RESPONSES;
 use super::request::{REQUEST_FIELDS, SYSTEM_TEXTS};
@@ -34,12 +35,14 @@ fn functions(options: &Object) -> impl Iterator<Item = Object> + use<> {
         .filter(|tool| tool.kind() == "function")
 }
 
-/// The options of this protocol that may reach a server. An end user's tools are only those that the client runs.
+/// The options of this protocol that may reach a server. An end user's tools are only those that
+/// the client runs.
 pub fn of_client(claimed: &Claimed) -> Object {
     let options = except(&claimed.options(RESPONSES, REQUEST_FIELDS), OF_RELAY);
     if !claimed.is_of_end_user {
         return options;
     }
+
     let options = if claimed.end_user_fields.is_some() {
         options
     } else {
@@ -50,7 +53,8 @@ pub fn of_client(claimed: &Claimed) -> Object {
         .with("tools", &unless_empty(functions(&options).collect()))
 }
 
-/// Chat completions have the fields of a tool, a choice or a format one level down, under the name of its type.
+/// Chat completions have the fields of a tool, a choice or a format one level down, under the name
+/// of its type.
 fn nested(flat: &Object) -> Object {
     flat.only(&["type"])
         .with(&flat.kind(), &flat.without(&["type"]).unless_empty())

@@ -76,6 +76,7 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
         again,
         ..EventFrame::default()
     };
+
     match event {
         Event::Connect(headers) => {
             frame.t = "connect";
@@ -142,6 +143,7 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
             frame.set_body(&request.body);
         }
     }
+
     Json::of(&frame)
 }
 

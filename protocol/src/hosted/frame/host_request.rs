@@ -65,10 +65,12 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         props,
         ..
     } = flat;
+
     let level = flat.level.max(1);
     if flat.id.as_ref().is_some_and(|id| id.contains('\0')) {
         return Err("a timer's name must not contain U+0000".into());
     }
+
     let event = match flat.what.as_str() {
         "wake" => Event::Wake,
         "call" => {
@@ -113,11 +115,13 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
             ));
         }
     };
+
     if level > LEVELS_MAX {
         return Err(format!(
             "calls between agents can be nested at most {LEVELS_MAX} levels deep"
         ));
     }
+
     let most = sizes.body_bytes_max();
     if event.weight() > most
         || props
@@ -129,6 +133,7 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
              the `props` option"
         ));
     }
+
     let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;
     let name = names::instance(&flat.name).ok_or(names::INSTANCE_RULE)?;
     Ok(HostRequest::Agent(Box::new(Call {

@@ -55,7 +55,8 @@ struct Flat<'a> {
     more: bool,
 }
 
-/// These fields are not part of `Flat`: an `ask` has the same ones, and a wrong field there must not end the link.
+/// These fields are not part of `Flat`: an `ask` has the same ones, and a wrong field there must
+/// not end the link.
 #[derive(Deserialize)]
 struct Opening {
     class: SmolStr,
@@ -111,6 +112,7 @@ impl Flat<'_> {
         if self.classes.len() > CLASSES_MAX {
             return Err(format!("a host can serve at most {CLASSES_MAX} classes"));
         }
+
         for class in &mut self.classes {
             class.class = names::class(&class.class).ok_or(names::CLASS_RULE)?;
             within(
@@ -122,6 +124,7 @@ impl Flat<'_> {
                 names::instance(name).ok_or(names::INSTANCE_RULE)?;
             }
         }
+
         if self
             .classes
             .iter()
@@ -135,6 +138,7 @@ impl Flat<'_> {
                     .into(),
             );
         }
+
         let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
         Ok(Hello {
             classes: self.classes,
@@ -154,6 +158,7 @@ impl Flat<'_> {
                 "a connection can have at most {TAGS_MAX} tags, each with 1 to {TAG_CHARS_MAX} characters"
             ));
         }
+
         within(
             "a connection's state",
             self.state.map_or(0, |state| state.get().len()),
@@ -199,6 +204,7 @@ impl Flat<'_> {
                 }
             }
         };
+
         Ok(FromHost::Tunnel(
             self.s.ok_or(
                 "the field `s` (connection number) is missing from the frame that the host sent",
@@ -216,6 +222,7 @@ impl Flat<'_> {
                 "a hosted agent's SQLite database can have at most {most} pages of 4096 bytes"
             ));
         }
+
         let page = |(number, coded): (&u32, &String)| {
             let page = BASE64
                 .decode(coded)
@@ -229,6 +236,7 @@ impl Flat<'_> {
                 )?,
             ))
         };
+
         Ok(Pages {
             size,
             put: self.put.iter().map(page).collect::<Result<_, String>>()?,
@@ -263,6 +271,7 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         }
         _ => spoken(&mut flat, sizes)?,
     };
+
     Ok(FromHost::Of(
         flat.i
             .ok_or("the field `i` (run id) is missing from the frame that the host sent")?,
@@ -294,6 +303,7 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
                 },
                 Err(_) => return Err("the field `to` must be a connection number or \"*\"".into()),
             };
+
             InstanceFrame::Send {
                 to,
                 body: flat.message(sizes)?,

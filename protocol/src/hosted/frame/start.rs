@@ -1,4 +1,5 @@
-//! The connection lists and database pages that follow a `start`, split into frames that fit any link.
+//! The connection lists and database pages that follow a `start`, split into frames that fit any
+//! link.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +64,7 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
             protocol: *protocol,
             caller,
         });
+
         bytes += known.as_bytes().len();
         list.push(known);
         if bytes >= LIST_BYTES || clients.peek().is_none() {
@@ -76,6 +78,7 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
             bytes = 0;
         }
     }
+
     frames
 }
 

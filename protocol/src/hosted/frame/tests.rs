@@ -20,6 +20,7 @@ fn half_a_character_and_a_code_that_cannot_be_sent_end_no_link() {
         read(r#"{"t":"send","i":1,"to":2,"text":"a\ud83d","new":1}"#),
         Ok(FromHost::Of(1, sent))
     );
+
     let closed = InstanceFrame::Close {
         client: 2,
         code: 1000,
@@ -79,6 +80,7 @@ fn frames_beyond_their_bounds_are_refused() {
         let error = read(&frame.to_string()).unwrap_err();
         assert!(error.contains(problem), "{problem}: {error}");
     }
+
     assert!(matches!(
         read(r#"{"t":"hello","slots":99999}"#),
         Ok(FromHost::Hello(Hello { slots: 10_000, .. }))
@@ -125,6 +127,7 @@ fn the_largest_connections_and_database_come_in_frames_that_fit() {
         .iter()
         .map(|frame| frame.as_str().matches("\"c\":").count());
     assert_eq!(listed.sum::<usize>(), 500);
+
     let all = Pages {
         size: 2_560,
         put: (0..2_560_u32)
@@ -133,12 +136,14 @@ fn the_largest_connections_and_database_come_in_frames_that_fit() {
     };
     let frames = pages(1, &all);
     let mut again = Pages::default();
+
     for frame in &frames {
         let Ok(FromHost::Of(1, InstanceFrame::Pages { pages, .. })) = read(frame.as_str()) else {
             panic!("no pages")
         };
         again.merge(pages);
     }
+
     assert!(
         again == all
             && frames

@@ -10,12 +10,13 @@ use crate::hosted::event::{Body, Closed, Event};
 use crate::hosted::frame::{self, ToHost};
 use crate::hosted::relay::{HostOrder, Numbered, Relayed, ToEdge};
 
-/// A state sent this shortly before a client's own write arrived, or later, may have crossed it and is resent.
+/// A state sent this shortly before a client's own write arrived, or later, may have crossed it and
+/// is resent.
 const CROSSING_MS: u64 = 5_000;
 /// How long the client must have stopped writing before that resend.
 const QUIET_MS: u64 = 500;
-/// How long clients of a lost node are kept. If only a link is cut, the instance moves meanwhile to a node that both
-/// reach.
+/// How long clients of a lost node are kept. If only a link is cut, the instance moves meanwhile to
+/// a node that both reach.
 const ABSENT_MS: u64 = 3_000;
 
 #[derive(Debug)]
@@ -37,18 +38,21 @@ impl Instance {
             // The client's node lost its link to this one, so the client missed some output.
             return self.close(number, 1012, client::MESSAGE_LOST);
         }
+
         let is_back = profile.is_greeted || profile.is_inside;
         if is_back {
             // The previous owner may have stored a state without broadcasting it.
             self.stale.insert(number);
             self.doubt = Reread::Raised;
         }
+
         if profile.is_inside && self.run.phase != Phase::Claiming {
             let frames = frame::connections(self.start(), [(number, &profile)]);
             frames
                 .into_iter()
                 .for_each(|frame| self.order(HostOrder::Tell(frame)));
         }
+
         let client = Client {
             node,
             profile,
@@ -59,6 +63,7 @@ impl Instance {
             wrote_at_ms: 0,
         };
         self.clients.insert(number, Box::new(client));
+
         let most = self.limits.hosted_connections_max;
         if !is_back && self.clients.len() > most {
             self.dismiss(
@@ -79,6 +84,7 @@ impl Instance {
         else {
             return;
         };
+
         client.has_left = true;
         // Messages sent just before leaving are still delivered, unless they would have to wait.
         if !client.is_announced && is_stuck {
@@ -86,13 +92,16 @@ impl Instance {
                 .extract(|waiting| waiting.source.is_client(number));
             return self.forget(number);
         }
+
         let calls = self.run.sent.iter();
         let calls = calls.filter(|(_, sent)| {
             sent.source.is_client(number) && matches!(sent.event, Event::Call { .. })
         });
+
         for n in calls.map(|(n, _)| *n).collect::<Vec<_>>() {
             self.tell(&ToHost::Cancel { i: self.start(), n });
         }
+
         self.enqueue(
             Source::Client(number, closed.seq),
             closed.event,
@@ -154,6 +163,7 @@ impl Instance {
                 self.stale.insert(number);
             }
         }
+
         while let Some((_, number)) = self
             .absent
             .pop_front_if(|(at, _)| self.is_owner && now_ms >= *at)
@@ -161,6 +171,7 @@ impl Instance {
             let Some(client) = self.clients.get(&number) else {
                 continue;
             };
+
             self.out.push(Effect::Expel(client.node.clone(), number));
             self.leave(
                 number,
@@ -215,6 +226,7 @@ impl Instance {
                 None => by_node.push((&client.node, vec![*number])),
             }
         }
+
         for (node, numbers) in by_node {
             self.out.push(Effect::Send(
                 node.clone(),
@@ -231,6 +243,7 @@ impl Instance {
             let Some(client) = self.clients.get_mut(&number) else {
                 continue;
             };
+
             if client.profile.is_greeted && client.profile.protocol && !client.profile.raw {
                 client.told_at_ms = Some(self.now_ms);
                 if client.profile.prefixed {
@@ -240,6 +253,7 @@ impl Instance {
                 }
             }
         }
+
         if !new.is_empty() {
             self.write(&new, &client::state(&state).into());
         }

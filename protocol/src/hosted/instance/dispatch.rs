@@ -105,6 +105,7 @@ impl Instance {
             (_, Event::Request(_) | Event::Timer(_)) => Some(self.limits.hosted_request_wait_ms),
             _ => Some(self.limits.hosted_call_wait_ms),
         };
+
         let expires_ms = waits_ms.map(|waits_ms| self.now_ms.saturating_add(waits_ms));
         self.queue.push(Waiting {
             source,
@@ -147,6 +148,7 @@ impl Instance {
             sent.source = Source::Nobody;
             running.push(*n);
         }
+
         running
             .into_iter()
             .for_each(|n| self.tell(&ToHost::Cancel { i: self.start(), n }));
@@ -159,25 +161,30 @@ impl Instance {
             && self.doubt == Reread::None
             && self.run.held.bytes() < self.limits.hosted_queue_bytes_max
             && !self.is_holding_back();
+
         // A handler waiting for another agent frees its slot, since that agent may call back.
         let most = self
             .limits
             .hosted_events_per_instance_max
             .saturating_add(self.run.calls + self.run.streaming.len());
+
         while may && self.run.sent.len() < most {
             let Some(waiting) = self.queue.pop() else {
                 return;
             };
+
             match waiting.source {
                 Source::Client(number, seq) => self.send_of_client(number, seq, waiting),
                 _ if waiting.event == Event::Wake => self.respond(&waiting.source, Part::End),
                 _ if matches!(&waiting.event, Event::Request(asked) if asked.is_anonymous())
                     && self.needs_credential() =>
                 {
-                    // The accepting node did not yet know that a credential is required; on the retry it will.
+                    // The accepting node did not yet know that a credential is required; on the
+                    // retry it will.
                     self.refuse(&waiting, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
                 }
-                // The store holds the next one back, unless the running one has replaced or cancelled itself.
+                // The store holds the next one back, unless the running one has replaced or
+                // cancelled itself.
                 _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => {
                     self.refuse(
                         &waiting,
@@ -210,6 +217,7 @@ impl Instance {
         let Some(client) = self.clients.get_mut(&number) else {
             return;
         };
+
         match &waiting.event {
             Event::Connect(_) if needs_credential && client.profile.caller.is_none() => {
                 return self.dismiss(
@@ -244,6 +252,7 @@ impl Instance {
             },
             _ => {}
         }
+
         self.send(waiting);
     }
 
@@ -255,6 +264,7 @@ impl Instance {
                 .map(|client| (number, &client.profile)),
             _ => None,
         };
+
         self.run.numbers += 1;
         let frame = frame::event(
             self.start(),
@@ -263,6 +273,7 @@ impl Instance {
             &waiting.event,
             waiting.again,
         );
+
         let most = Sizes::of(&self.limits).frame_bytes_max();
         if frame.as_bytes().len() + ENVELOPE_BYTES > most {
             let problem = format!(
@@ -270,6 +281,7 @@ impl Instance {
             );
             return self.refuse(&waiting, Failure::TooLarge, problem.into());
         }
+
         self.order(HostOrder::Event(frame));
         if let (Source::Client(number, _), Event::Call { .. }) = (&waiting.source, &waiting.event)
             && self
@@ -277,12 +289,14 @@ impl Instance {
                 .get(number)
                 .is_some_and(|client| client.has_left)
         {
-            // Run the event for its side effects, but cancel the output: an unread stream would never end.
+            // Run the event for its side effects, but cancel the output: an unread stream would
+            // never end.
             self.tell(&ToHost::Cancel {
                 i: self.start(),
                 n: self.run.numbers,
             });
         }
+
         self.run.sent.insert(self.run.numbers, waiting);
     }
 
@@ -291,11 +305,13 @@ impl Instance {
         if self.queue.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
             return;
         }
+
         let why = if self.is_seeking {
             "No host is available for this agent, so the request did not run. Retry later"
         } else {
             "The request timed out in the agent's queue and did not run. Retry later"
         };
+
         for waiting in self
             .queue
             .extract(|waiting| waiting.expires_ms.is_some_and(|at| now_ms >= at))
@@ -309,6 +325,7 @@ impl Instance {
         let Source::Client(number, seq) = waiting.source else {
             return self.respond(&waiting.source, Part::Failed(failure, why));
         };
+
         let is_raw = self
             .clients
             .get(&number)
@@ -319,12 +336,14 @@ impl Instance {
                 ToEdge::Ended(seq, Some(client::failure(&id, &why).into())),
             );
         }
+
         let (code, why) = match failure {
             Failure::TooLarge => (1009, &*why),
             Failure::NoStart | Failure::Threw => (1011, &*why),
             Failure::Interrupted => (1012, client::MESSAGE_LOST),
             Failure::Moved | Failure::NotRun => (1013, &*why),
         };
+
         match waiting.event {
             Event::Connect(_) | Event::Closed(_) => self.dismiss(number, code, why),
             _ => self.close(number, code, why),

@@ -1,4 +1,5 @@
-//! The compact form of an idle instance. With one instance per user, its size adds to every idle connection.
+//! The compact form of an idle instance. With one instance per user, its size adds to every idle
+//! connection.
 
 use std::sync::Arc;
 

@@ -63,7 +63,8 @@ impl Instance {
                     self.done(&sent, result);
                 }
                 if self.run.sent.is_empty() {
-                    // An emptied B-tree keeps its root node, which is larger than the rest of an idle instance.
+                    // An emptied B-tree keeps its root node, which is larger than the rest of an
+                    // idle instance.
                     self.run.sent.clear();
                     self.run.streaming.clear();
                 }
@@ -106,6 +107,7 @@ impl Instance {
         else {
             return;
         };
+
         let profile = &mut client.profile;
         profile.tags = decision
             .tags
@@ -125,6 +127,7 @@ impl Instance {
             self.show([number], self.run.state.clone());
             self.write(&[number], &Body::Text(client::MCP.into()));
         }
+
         self.share_profile(number);
     }
 
@@ -133,9 +136,11 @@ impl Instance {
         let Some(sent) = self.run.sent.get(&event) else {
             return;
         };
+
         if self.run.streaming.len() < self.limits.hosted_connections_max {
             self.run.streaming.insert(event);
         }
+
         let source = sent.source.clone();
         let parts = match (&sent.event, &source) {
             (Event::Call { id, .. }, Source::Client(number, _)) => {
@@ -148,6 +153,7 @@ impl Instance {
             (Event::Task(_), _) => [given.value.map(Part::Chunk), None],
             _ => return,
         };
+
         parts
             .into_iter()
             .flatten()
@@ -214,6 +220,7 @@ impl Instance {
             (Event::Call { id, .. }, Err(error)) => reply = Some(client::failure(id, &error)),
             _ => {}
         }
+
         self.tell_edge(number, ToEdge::Ended(seq, reply.map(Body::from)));
     }
 }

@@ -49,7 +49,8 @@ impl Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     ready: VecDeque<Waiting>,
-    /// Events set aside while their client's `connect` runs, so that they do not block other clients.
+    /// Events set aside while their client's `connect` runs, so that they do not block other
+    /// clients.
     early: BTreeMap<u64, Vec<Waiting>>,
     len: usize,
     bytes: usize,
@@ -126,6 +127,7 @@ impl Queue {
                 }
             }
         }
+
         for waiting in ready {
             if which(&waiting) {
                 taken.push(waiting)
@@ -133,6 +135,7 @@ impl Queue {
                 self.push(waiting)
             }
         }
+
         taken
     }
 }

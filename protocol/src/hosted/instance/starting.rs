@@ -22,9 +22,11 @@ impl Instance {
         if self.queue.is_empty() && std::mem::take(&mut self.is_seeking) {
             self.out.push(Effect::StopWaiting);
         }
+
         if self.placement.is_some() || self.is_busy {
             return;
         }
+
         if let Some(epoch) = self.cleanup_epoch.take() {
             self.ask_store(Job::Tidy(epoch));
         } else if !self.queue.is_empty() && !self.is_seeking && self.now_ms >= self.retry_at_ms {
@@ -47,10 +49,12 @@ impl Instance {
             pages,
             has_timers,
         } = claimed;
+
         if self.placement.is_none() {
             self.cleanup_epoch = state.is_none().then_some(epoch);
             return;
         }
+
         self.apply_class();
         self.show_stored(state.clone());
         let i = self.start();
@@ -72,6 +76,7 @@ impl Instance {
             pages: pages.put.len(),
             timers: has_timers,
         };
+
         let frames = [
             vec![start.text()],
             frame::connections(i, inside),
@@ -81,12 +86,14 @@ impl Instance {
             .into_iter()
             .flatten()
             .for_each(|frame| self.order(HostOrder::Tell(frame)));
+
         self.run.phase = Phase::Starting;
         self.run.epoch = epoch;
         self.run.state = state;
     }
 
-    /// Clients outlast deployments, and this host may have newer code than the one that let them in.
+    /// Clients outlast deployments, and this host may have newer code than the one that let them
+    /// in.
     fn apply_class(&mut self) {
         let manner = (
             self.class_is(|class| class.again),
@@ -101,6 +108,7 @@ impl Instance {
             else {
                 continue;
             };
+
             if needs_credential && profile.caller.is_none() {
                 // The client may have a credential that was never checked, so let it reconnect.
                 self.close(
@@ -124,6 +132,7 @@ impl Instance {
             }
             return;
         }
+
         self.end_start();
         self.retry_at_ms = self.now_ms + BACKOFF.delay_ms(self.failed_starts);
         self.failed_starts = self.failed_starts.saturating_add(1);

@@ -9,8 +9,8 @@ use crate::hosted::frame::{InstanceFrame, StopReason, ToHost};
 use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge};
 use crate::hosted::{INTERRUPTIONS_MAX, client};
 
-/// How long new events are held back so that short handlers can drain. Dispatch then resumes: one long stream must not
-/// block all other events, including the message that would cancel it.
+/// How long new events are held back so that short handlers can drain. Dispatch then resumes: one
+/// long stream must not block all other events, including the message that would cancel it.
 const HOLD_BACK_MS: u64 = 1_000;
 /// How long to wait for the instance to become idle.
 const QUIET_WITHIN_MS: u64 = 30_000;
@@ -81,9 +81,11 @@ impl Instance {
             why: StopReason::Moved,
             ms: 0,
         });
+
         if self.run.held.is_empty() {
             return self.lose_start();
         }
+
         self.run.phase = Phase::Lost;
         self.run.held.push(InstanceFrame::Stopped, 0);
     }
@@ -119,11 +121,13 @@ impl Instance {
         let Some(placement) = self.placement.take() else {
             return;
         };
+
         let run = std::mem::take(&mut self.run);
         if run.phase != Phase::Claiming {
             self.shown = storing::hash(run.state.as_ref());
             self.cleanup_epoch = (run.state.is_none() && !run.is_deleted).then_some(run.epoch);
         }
+
         for sent in run.sent.into_values().rev() {
             let is_recurring = match sent.event {
                 Event::Connect(_) | Event::Write(_) | Event::Closed(_) => true,
@@ -154,7 +158,8 @@ impl Instance {
         }
     }
 
-    /// Redirects clients and callers to the new owner. Edges resend their clients' unfinished events there.
+    /// Redirects clients and callers to the new owner. Edges resend their clients' unfinished
+    /// events there.
     pub(super) fn hand_over(&mut self) {
         let mut begun: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for waiting in self.queue.extract(|_| true) {
@@ -169,11 +174,13 @@ impl Instance {
                 ),
             }
         }
+
         for (number, client) in std::mem::take(&mut self.clients) {
             let moved = ToEdge::Moved(begun.remove(&number).unwrap_or_default());
             self.out
                 .push(Effect::Send(client.node, Relayed::Client(number, moved)));
         }
+
         self.stale.clear();
         self.absent.clear();
         self.mixed_up.clear();

@@ -1,5 +1,6 @@
-//! Persists an instance's changes. Host frames apply in order, and those after a change wait for its commit, so no
-//! client sees what a crash could undo. Changes that accumulate meanwhile share the next transaction.
+//! Persists an instance's changes. Host frames apply in order, and those after a change wait for
+//! its commit, so no client sees what a crash could undo. Changes that accumulate meanwhile share
+//! the next transaction.
 
 use std::collections::VecDeque;
 
@@ -48,9 +49,11 @@ impl UnappliedFrames {
             *pages = std::mem::take(&mut self.partial);
             bytes = bytes.max(pages.put.len() * crate::hosted::PAGE_BYTES);
         }
+
         if matches!(spoken, InstanceFrame::State { from: None, .. }) {
             self.drop_superseded_state();
         }
+
         self.bytes += bytes;
         self.frames.push_back((spoken, bytes));
     }
@@ -91,6 +94,7 @@ impl UnappliedFrames {
             }
             self.saving += 1;
         }
+
         change
     }
 }
@@ -132,6 +136,7 @@ impl Instance {
                 }
                 return;
             }
+
             if let Some(spoken) = self.run.held.pop() {
                 self.act(spoken);
             }
@@ -149,7 +154,8 @@ impl Instance {
         command
     }
 
-    /// Handles a store job's result. No start begins during a job, so it belongs to the current start, if any.
+    /// Handles a store job's result. No start begins during a job, so it belongs to the current
+    /// start, if any.
     pub(super) fn stored(&mut self, outcome: Outcome) {
         self.is_busy = false;
         match outcome {
@@ -159,7 +165,8 @@ impl Instance {
             Outcome::Read(row) => self.compare(row),
             Outcome::Fenced => {
                 self.abandon_start();
-                // Back off, so that two nodes that both claim ownership do not fence each other in a tight loop.
+                // Back off, so that two nodes that both claim ownership do not fence each other in
+                // a tight loop.
                 self.retry_at_ms = self.now_ms + RETRY_MS;
             }
             Outcome::OverQuota => {
@@ -194,6 +201,7 @@ impl Instance {
         else {
             return;
         };
+
         self.tell(&ToHost::answer(question, answer));
         let changed = match command {
             _ if answer.is_err() => return,
@@ -202,8 +210,10 @@ impl Instance {
             Command::Schedule(wish) => wish.id,
             Command::Schedules(..) => None,
         };
+
         // The changed timer may already be queued, especially if it woke the instance.
         let Some(id) = changed else { return };
+
         for waiting in self.queue.extract(
             |waiting| matches!(&waiting.event, Event::Timer(firing) if firing.timer.id == id),
         ) {
@@ -237,7 +247,8 @@ impl Instance {
             .for_each(|waiting| self.refuse(waiting, Failure::NotRun, WHY.into()));
     }
 
-    /// Sends the state to stale clients, first reading it from the store if it is in doubt or not loaded.
+    /// Sends the state to stale clients, first reading it from the store if it is in doubt or not
+    /// loaded.
     pub(super) fn resolve_doubt(&mut self) {
         if self.doubt == Reread::None && !self.stale.is_empty() {
             if self.run.phase == Phase::Claiming {
@@ -247,6 +258,7 @@ impl Instance {
                 self.show(stale, self.run.state.clone());
             }
         }
+
         if self.doubt == Reread::Raised && !self.is_busy && self.now_ms >= self.retry_at_ms {
             self.doubt = Reread::Reading;
             self.ask_store(Job::Read);
@@ -259,6 +271,7 @@ impl Instance {
             // A client that joined during the read may have seen a newer state.
             return;
         }
+
         self.doubt = Reread::None;
         if self.placement.is_none() {
             self.show_stored(state);

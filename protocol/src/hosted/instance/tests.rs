@@ -29,6 +29,7 @@ fn a_client_is_greeted_before_it_is_answered_and_one_that_is_turned_away_is_not_
     world.connect(2, "stranger");
     world.write(2, 666);
     world.settle();
+
     let kinds: Vec<_> = world.pages[&1]
         .heard
         .iter()
@@ -63,6 +64,7 @@ fn what_a_lost_host_had_is_told_or_given_to_the_next() {
     world.call(2, 7);
     world.connect(4, "friend");
     ask(&mut world);
+
     while world.owner_hears() {}
     world.host_dies();
     world.settle();
@@ -74,6 +76,7 @@ fn what_a_lost_host_had_is_told_or_given_to_the_next() {
             .collect::<Vec<_>>(),
         [Some(1012), None, None, None]
     );
+
     assert_eq!(
         world.pages[&2].heard,
         [client::failure("7", client::RESTARTED).as_str()]
@@ -82,6 +85,7 @@ fn what_a_lost_host_had_is_told_or_given_to_the_next() {
         world.responses,
         [Part::Failed(Failure::Interrupted, client::RESTARTED.into())]
     );
+
     assert_eq!(
         (world.pages[&3].heard.len(), world.pages[&4].heard.len()),
         (0, 3)
@@ -113,6 +117,7 @@ fn a_start_that_fails_is_tried_later_and_later() {
         assert_eq!(world.instance.due_ms(), Some(world.now_ms + pause_ms));
         world.pass(pause_ms);
     }
+
     world.settle();
     assert_eq!(world.pages[&1].closed, Some(1011));
 }
@@ -124,6 +129,7 @@ fn an_instance_that_moves_ends_what_runs_and_loses_nothing() {
     world.owner_hears();
     world.give(Input::Owned(false));
     world.say(1, "waits");
+
     while world.owner_hears() || world.host_acts() {}
     assert!(world.instance.is_over());
     world.give(Input::Owned(true));
@@ -192,6 +198,7 @@ fn a_full_queue_pauses_clients_and_refuses_others() {
     };
     let mut world = World::new(limits.clone(), 2);
     (0..12).for_each(|n| world.say(1 + n % 2, "hi"));
+
     while world.owner_hears() {}
     ask(&mut world);
     while world.edge_hears() {}
@@ -200,6 +207,7 @@ fn a_full_queue_pauses_clients_and_refuses_others() {
         !world.pages[&2].edge.may_read(&limits)
             && matches!(world.responses[..], [Part::Failed(Failure::NotRun, _)])
     );
+
     world.settle();
     assert!(
         world
@@ -233,6 +241,7 @@ fn an_event_that_kills_every_host_is_given_up() {
     world.connect(2, "friend");
     world.say(2, "early");
     while world.owner_hears() {}
+
     for _ in 0..5 {
         assert_eq!(
             world.host.as_ref().unwrap().frames.back().unwrap()["t"],
@@ -242,6 +251,7 @@ fn an_event_that_kills_every_host_is_given_up() {
         world.store_answers();
         world.host_acts();
     }
+
     world.settle();
     assert_eq!(
         (world.pages[&1].closed, world.pages[&2].closed),
@@ -261,6 +271,7 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
                 .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
+
         let mut world = world(3);
         let mut calls = 0;
         for _ in 0..600 {
@@ -284,6 +295,7 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
                 _ => world.pass(next(400)),
             }
         }
+
         world.give(Input::Owned(true));
         world.come_to_rest();
         let stored = world
@@ -298,6 +310,7 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
                 .all(|page| page.state == stored && page.closed.is_none()),
             "seed {seed}"
         );
+
         let heard = world
             .pages
             .values()
@@ -310,6 +323,7 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
             .collect();
         ids.sort_unstable();
         assert!(ids.iter().copied().eq(1..=calls), "seed {seed}: {ids:?}");
+
         let mut results: Vec<u64> = replies
             .iter()
             .filter_map(|reply| reply["result"].as_u64())

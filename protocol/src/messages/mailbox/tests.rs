@@ -1,5 +1,5 @@
-//! Tests of the window and retry delays, property tests, and a simulation of nodes that share a store while
-//! connections, replies and nodes are lost.
+//! Tests of the window and retry delays, property tests, and a simulation of nodes that share a
+//! store while connections, replies and nodes are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +38,7 @@ fn with(seqs: std::ops::RangeInclusive<u64>) -> Mailbox {
             room: 4
         }
     );
+
     let found: Vec<_> = seqs.map(|seq| counted(seq, 0)).collect();
     let all: Vec<_> = (0..found.len()).collect();
     assert_eq!(mailbox.fetched(&found, false, 0, || NO_JITTER), all);
@@ -55,6 +56,7 @@ fn delays_double() {
         (TERMS.delay_ms(4, 0), TERMS.delay_ms(4, u8::MAX)),
         (12_800, 19_200)
     );
+
     assert_eq!(
         (TERMS.delay_ms(0, 0), TERMS.delay_ms(0, u8::MAX)),
         (800, 1_200)
@@ -78,6 +80,7 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
             [0]
         );
     }
+
     let pushed_ms = now_ms;
     now_ms += 16_000;
     mailbox.heard(pushed_ms + 1);
@@ -93,8 +96,8 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
     );
 }
 
-/// A silent recipient may be gone. Its messages are pushed as often as ever, but not given up. Once its connection has
-/// ended, they count as never pushed.
+/// A silent recipient may be gone. Its messages are pushed as often as ever, but not given up. Once
+/// its connection has ended, they count as never pushed.
 #[test]
 fn silence_is_no_want_of_an_acknowledgement() {
     let mut mailbox = with(1..=2);
@@ -111,6 +114,7 @@ fn silence_is_no_want_of_an_acknowledgement() {
             || NO_JITTER,
         );
     }
+
     // What came with the push says nothing of it.
     mailbox.heard(now_ms);
     now_ms += 16_000;
@@ -120,6 +124,7 @@ fn silence_is_no_want_of_an_acknowledgement() {
         Step::Wait(Some(now_ms + 1_000)),
         "looked at again, not given up"
     );
+
     let last = |seq| Attempt {
         seq,
         retries: RETRIES_MAX,
@@ -131,6 +136,7 @@ fn silence_is_no_want_of_an_acknowledgement() {
         [],
         "it was heard of after the push: what is not acknowledged stays where it is"
     );
+
     assert_eq!(gone.behind(0, 10), [1, 2]);
     assert_eq!(
         mailbox.unheard(),
@@ -189,6 +195,7 @@ fn the_window_is_kept() {
             room: 1
         }
     );
+
     assert_eq!(
         mailbox.fetched(&[counted(5, 0)], true, 0, || NO_JITTER),
         [0]
@@ -218,6 +225,7 @@ fn an_acknowledgement_under_way_wins() {
         mailbox.fetched(&[counted(1, 0), counted(2, 0)], false, 0, || NO_JITTER),
         [1]
     );
+
     assert!(!mailbox.is_under_way(1) && mailbox.is_under_way(2));
     let asked = vec![Attempt { seq: 2, retries: 0 }];
     assert_eq!(mailbox.step(1_000, true), Step::Retry(asked.clone()));
@@ -260,8 +268,9 @@ fn a_store_that_is_away_is_asked_again_later() {
 }
 
 proptest! {
-    /// Whatever happens in whatever order: the window is kept, what is settled is never pushed or asked about again,
-    /// and retries of one message are asked for no earlier than its delay allows.
+    /// Whatever happens in whatever order: the window is kept, what is settled is never pushed or
+    /// asked about again, and retries of one message are asked for no earlier than its delay
+    /// allows.
     #[test]
     fn whatever_happens(events in prop::collection::vec((0_u8..6, 1_u64..12, 0_u64..20_000), 1..200)) {
         let mut mailbox = Mailbox::new(TERMS);
@@ -383,6 +392,7 @@ impl Store {
                 found.push(counted(attempt.seq, one.retries));
             }
         }
+
         found
     }
 
@@ -476,6 +486,7 @@ impl World {
                 is_once,
             },
         );
+
         self.next += 1;
         // Hints get lost.
         for node in &mut self.nodes {
@@ -500,6 +511,7 @@ impl World {
         let Some(mailbox) = &mut self.nodes[at].mailbox else {
             return;
         };
+
         mailbox.heard(self.now_ms);
         let step = mailbox.step(self.now_ms, true);
         let (found, full) = match &step {
@@ -511,6 +523,7 @@ impl World {
             }
             Step::Wait(_) => return,
         };
+
         self.under_way.push(UnderWay {
             node: at,
             step,
@@ -539,6 +552,7 @@ impl World {
             }
             Step::Wait(_) => Vec::new(),
         };
+
         for place in places {
             let seq = found[place].seq;
             let seed = self.seed;
@@ -546,6 +560,7 @@ impl World {
                 !self.acknowledged.contains(&seq),
                 "seed {seed}: {seq} was pushed after its acknowledgement"
             );
+
             if matches!(step, Step::Fetch { .. }) {
                 let upto = self.nodes[at].upto;
                 assert!(
@@ -554,6 +569,7 @@ impl World {
                 );
                 self.nodes[at].upto = seq;
             }
+
             let is_lost = !self.is_calm && self.dice.one_in(4);
             if !is_lost {
                 self.received.insert(seq);
@@ -569,6 +585,7 @@ impl World {
         if is_lost || stored.is_once {
             return;
         }
+
         stored.state = State::Acknowledged;
         self.nodes
             .iter_mut()
@@ -584,11 +601,13 @@ impl World {
         if !self.is_calm && self.dice.one_in(4) {
             self.send();
         }
+
         let at = usize::try_from(self.dice.below(2)).unwrap();
         let nobody_is_there = self.nodes.iter().all(|node| node.mailbox.is_none());
         if self.dice.one_in(40) || self.is_calm && nobody_is_there {
             self.come_or_go(at);
         }
+
         // Nodes look for themselves now and then.
         if let Some(mailbox) = self.nodes[at]
             .mailbox
@@ -597,6 +616,7 @@ impl World {
         {
             mailbox.news();
         }
+
         match self.under_way.iter().position(|one| one.node == at) {
             Some(place) if self.dice.one_in(2) => {
                 let answer = self.under_way.remove(place);
@@ -617,12 +637,14 @@ impl World {
                 "seed {seed}: {seq} of sender {} is {:?}",
                 one.sender, one.state
             );
+
             assert!(
                 one.state != State::Acknowledged || self.received.contains(seq),
                 "seed {seed}: {seq}"
             );
             assert!(one.retries <= RETRIES_MAX, "seed {seed}");
         }
+
         assert!(
             self.acknowledged.len() > 50,
             "seed {seed}: {} acknowledged",
@@ -631,8 +653,9 @@ impl World {
     }
 }
 
-/// Two nodes, senders, lost pushes, hints and acknowledgements, connections and nodes that come and go. An acknowledged
-/// message is never pushed again, nothing is lost, and first pushes to a connection are in the order of the queue.
+/// Two nodes, senders, lost pushes, hints and acknowledgements, connections and nodes that come and
+/// go. An acknowledged message is never pushed again, nothing is lost, and first pushes to a
+/// connection are in the order of the queue.
 #[test]
 fn two_nodes_over_one_store() {
     for seed in 0..300 {

@@ -1,6 +1,7 @@
 //! Validates the payloads of the built-in message types. Other types pass unchecked.
 //!
-//! Only the shape is checked here; the code that acts on a field checks its meaning. Other fields may hold anything.
+//! Only the shape is checked here; the code that acts on a field checks its meaning. Other fields
+//! may hold anything.
 
 use serde_json::Value;
 
@@ -71,6 +72,7 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
         ],
         _ => return Ok(()),
     };
+
     let value: Value = payload
         .parse()
         .map_err(|_| refuse("payload", "an object"))?;
@@ -78,6 +80,7 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
     if matches!(kind, TASK_HANDOFF | STATUS_UPDATE) {
         check_spelling(&value, "payload", fields.iter().map(|(name, _)| *name))?;
     }
+
     match kind {
         TASK_HANDOFF if value.get("task_id").is_none() && value.get("task").is_none() => Err(
             refuse("payload", "an object with a `task_id` or `task` field"),
@@ -113,6 +116,7 @@ fn check_spelling(
     let Some(sent) = value.as_object() else {
         return Ok(());
     };
+
     for written in sent
         .keys()
         .filter(|written| known.clone().all(|name| name != *written))
@@ -127,6 +131,7 @@ fn check_spelling(
             ));
         }
     }
+
     Ok(())
 }
 
@@ -203,6 +208,7 @@ mod tests {
         let handoff = format!(
             r#"{{"task_id":"{id}","context":{{"x":[1]}},"required_capabilities":["code"],"price":"1.5","parent_task_id":null}}"#
         );
+
         for (kind, payload) in [
             (NEGOTIATION, r#"{"a":1,"b":"x","n":1e999}"#),
             (
@@ -227,6 +233,7 @@ mod tests {
                 "{kind} {payload}"
             );
         }
+
         for (kind, payload, field) in [
             (NEGOTIATION, r#"{"amount":"much"}"#, "payload.amount"),
             (NEGOTIATION, r#"{"terms":[]}"#, "payload.terms"),

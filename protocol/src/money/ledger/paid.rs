@@ -1,8 +1,10 @@
-//! Which ledger entries are payments from one agent to another, for revenue figures and `payment.confirmed`.
+//! Which ledger entries are payments from one agent to another, for revenue figures and
+//! `payment.confirmed`.
 //!
-//! Only money that has changed hands for good counts: a released escrow less the fee, a channel transfer with both
-//! signatures, and the part of a payout that exceeds that side's channel balance. Holds, refunds and moves between a
-//! user's own accounts do not. Channel income is counted under the capability `payment`, as its purpose is unknown.
+//! Only money that has changed hands for good counts: a released escrow less the fee, a channel
+//! transfer with both signatures, and the part of a payout that exceeds that side's channel
+//! balance. Holds, refunds and moves between a user's own accounts do not. Channel income is
+//! counted under the capability `payment`, as its purpose is unknown.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +38,9 @@ impl Entry {
         if !self.kind.may_pay() {
             return None;
         }
-        // Count held money as the agent's own, so that paying out its channel balance is not a payment.
+
+        // Count held money as the agent's own, so that paying out its channel balance is not a
+        // payment.
         let mut changes: BTreeMap<AgentId, i64> = BTreeMap::new();
         let mut fee = 0;
         for posting in &self.postings {
@@ -53,6 +57,7 @@ impl Entry {
                 *change = change.saturating_add(posting.delta.0);
             }
         }
+
         let (from, lost) = changes.iter().find(|(_, change)| **change < 0)?;
         let (to, _) = changes.iter().find(|(_, change)| **change > 0)?;
         let amount = Amount::from_micros(lost.checked_neg()?)?;

@@ -42,6 +42,7 @@ fn every_operation_adds_up_to_nothing() {
         agent_a: agent(1),
         agent_b: agent(2),
     };
+
     let one = amount("1");
     let two = amount("2");
     let three = amount("3");
@@ -61,6 +62,7 @@ fn every_operation_adds_up_to_nothing() {
             .payout((one, two), (three, Amount::ZERO), at())
             .unwrap(),
     ];
+
     for entry in &entries {
         assert!(entry.is_balanced(), "{entry:?}");
         let keys: Vec<_> = entry
@@ -74,6 +76,7 @@ fn every_operation_adds_up_to_nothing() {
                     .iter()
                     .all(|key| keys.iter().filter(|other| key == *other).count() == 1)
         );
+
         for Posting { account, .. } in &entry.postings {
             let (kind, id, side) = account.key();
             assert_eq!(
@@ -82,6 +85,7 @@ fn every_operation_adds_up_to_nothing() {
             );
         }
     }
+
     let mut names: Vec<_> = entries
         .iter()
         .map(|entry| (&entry.operation, entry.id))
@@ -102,6 +106,7 @@ fn an_escrow_is_settled_once_and_whole() {
     let (released, after) = task.settlement(TaskStatus::Completed, at());
     let released = released.unwrap();
     assert_eq!(after, Escrow::Released);
+
     let deltas = |entry: &Entry| {
         [
             escrow,
@@ -112,6 +117,7 @@ fn an_escrow_is_settled_once_and_whole() {
         .map(|account| entry.delta_of(&account).to_string())
     };
     assert_eq!(deltas(&released), ["-2", "0", "1.5", "0.5"]);
+
     for ended in [TaskStatus::Failed, TaskStatus::Cancelled] {
         let (refunded, after) = task.settlement(ended, at());
         let refunded = refunded.unwrap();
@@ -121,6 +127,7 @@ fn an_escrow_is_settled_once_and_whole() {
         );
         assert_eq!(refunded.operation, released.operation);
     }
+
     let settled = Task {
         payment: Payment {
             escrow: after,
@@ -146,6 +153,7 @@ fn nothing_but_the_world_outside_owes() {
         posting(own, -6).after(5),
         Err(Unpostable::Short(Amount::from_micros(5).unwrap()))
     );
+
     assert_eq!(posting(Account::External, -6).after(5), Ok(-1));
     assert_eq!(posting(own, 1).after(i64::MAX), Err(Unpostable::Overflow));
     assert_eq!(
@@ -188,6 +196,7 @@ fn what_one_agent_paid_another_is_a_payment() {
             )
         })
     };
+
     let of = |from, to, amount: &str, earned: &str| {
         Some((agent(from), agent(to), amount.to_owned(), earned.to_owned()))
     };
@@ -204,6 +213,7 @@ fn what_one_agent_paid_another_is_a_payment() {
         )),
         of(1, 2, "2", "1.5")
     );
+
     assert_eq!(
         paid(channel.transfer(Side::B, one, 1, at())),
         of(2, 1, "1", "1")
@@ -214,6 +224,7 @@ fn what_one_agent_paid_another_is_a_payment() {
         None,
         "each gets what it had"
     );
+
     assert_eq!(
         payout((two, one), (Amount::ZERO, three)),
         of(1, 2, "2", "2")
@@ -222,6 +233,7 @@ fn what_one_agent_paid_another_is_a_payment() {
         payout((two, one), (three, Amount::ZERO)),
         of(2, 1, "1", "1")
     );
+
     for entry in [
         credit(own, one, "x", None, at()),
         debit(own, one, "x", None, at()),

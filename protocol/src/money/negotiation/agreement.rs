@@ -1,11 +1,13 @@
 //! Agreements: the outcome of a negotiation, which a third party can verify without this server.
 //!
-//! The record holds the latest offers and the acceptance with the exact texts that were signed. The server signs
-//! everything else (base price, keys, roles, time, and which signatures belong together), so a holder cannot alter any
-//! field. In the database, triggers refuse changes and a negotiation has at most one agreement.
+//! The record holds the latest offers and the acceptance with the exact texts that were signed. The
+//! server signs everything else (base price, keys, roles, time, and which signatures belong
+//! together), so a holder cannot alter any field. In the database, triggers refuse changes and a
+//! negotiation has at most one agreement.
 //!
-//! All nodes share the server key. The key is stored unencrypted, because encrypting it would only put another secret
-//! beside it. No certificate vouches for the key: a verifier compares `server-key` with the key that it knows.
+//! All nodes share the server key. The key is stored unencrypted, because encrypting it would only
+//! put another secret beside it. No certificate vouches for the key: a verifier compares
+//! `server-key` with the key that it knows.
 
 use std::collections::BTreeMap;
 
@@ -126,10 +128,12 @@ impl Agreement {
                 statement,
             })
         };
+
         let mut public_keys = BTreeMap::new();
         for party in [negotiation.client, negotiation.provider] {
             public_keys.insert(party.agent, party.key.ok_or_else(incomplete)?.to_base64());
         }
+
         let mut document = Document {
             id,
             session_id: negotiation.id,
@@ -149,6 +153,7 @@ impl Agreement {
             server_statement: String::new(),
             server_signature: String::new(),
         };
+
         document.server_statement = document.attested().map_err(Refusal::invalid)?;
         document.server_signature = server.sign(&document.server_statement);
         Ok(Self {
@@ -230,15 +235,18 @@ impl Document {
         if client == provider {
             return Err("the client and the provider are the same agent".into());
         }
+
         if self.public_keys.len() != 2 {
             return Err(
                 "`public_keys` must contain only the client's key and the provider's key".into(),
             );
         }
+
         let terms = self.terms_digest()?;
         if Digest::of_json(&self.terms).ok() != Some(terms) {
             return Err("`terms_sha256` does not match the hash of the terms".into());
         }
+
         for (what, agent, offer) in [
             ("client_offer", client, &self.client_offer),
             ("provider_offer", provider, &self.provider_offer),
@@ -252,6 +260,7 @@ impl Document {
                 }
                 continue;
             };
+
             let text = statement::offer(
                 &self.session_id,
                 &agent,
@@ -267,6 +276,7 @@ impl Document {
                 ));
             }
         }
+
         let offered = (
             self.client_offer.as_ref().map(|offer| offer.amount),
             self.provider_offer.as_ref().map(|offer| offer.amount),
@@ -278,10 +288,12 @@ impl Document {
         if agreed != Some(self.amount) {
             return Err("the agreed amount must equal the mean of the signed offers".into());
         }
+
         let accepter = self.accept.agent_id;
         if accepter != client && accepter != provider {
             return Err("the accepting agent is neither the client nor the provider".into());
         }
+
         let text = statement::accept(
             &self.session_id,
             &accepter,
@@ -297,11 +309,13 @@ impl Document {
             &text,
             &self.accept.signature,
         )?;
+
         let server =
             PublicKey::parse(&self.server_key).map_err(|_| "`server_key` is invalid".to_owned())?;
         if pinned.is_some_and(|pinned| *pinned != server) {
             return Err("the agreement was signed by another server".into());
         }
+
         let text = self.attested()?;
         same_text("server_statement", &self.server_statement, &text)?;
         signed(
@@ -310,6 +324,7 @@ impl Document {
             &text,
             &self.server_signature,
         )?;
+
         let role = if accepter == client {
             "client"
         } else {
@@ -319,6 +334,7 @@ impl Document {
             Some(amount) => format!("{role} {agent} offered {amount} and signed it"),
             None => format!("{role} {agent} made no offer of its own"),
         };
+
         Ok(vec![
             format!("the terms have the SHA-256 {terms}"),
             offer("client", client, offered.0),

@@ -1,8 +1,9 @@
 //! Opening a negotiation.
 //!
-//! Only the first proposal may be unsigned. Later, a missing signature is `invalid_signature` (or `no_public_key`,
-//! which is checked first). A signature covers the `session_id`, so the client may choose that id in advance. Chosen
-//! ids have no order, so lists use a separate server-generated one.
+//! Only the first proposal may be unsigned. Later, a missing signature is `invalid_signature` (or
+//! `no_public_key`, which is checked first). A signature covers the `session_id`, so the client may
+//! choose that id in advance. Chosen ids have no order, so lists use a separate server-generated
+//! one.
 
 use super::{Negotiation, Party, Settings, Side, Status, check_amount, verify};
 use crate::agents::agent::check_other;
@@ -41,6 +42,7 @@ fn read_terms(terms: Option<Json>, limits: &Limits) -> Result<(Json, Digest), Re
     if !terms.as_bytes().starts_with(b"{") {
         return Err(refuse("must be an object".into()));
     }
+
     if terms.as_bytes().len() > limits.negotiation_terms_bytes_max {
         return Err(limit!(limits, negotiation_terms_bytes_max).passed_by(
             ErrorCode::InvalidPayload,
@@ -48,6 +50,7 @@ fn read_terms(terms: Option<Json>, limits: &Limits) -> Result<(Json, Digest), Re
             "bytes of JSON",
         ));
     }
+
     let digest = Digest::of_field("terms", &terms)?;
     Ok((terms, digest))
 }
@@ -56,8 +59,8 @@ impl Opening {
     /// Opens the negotiation, with the first proposal as round 1.
     ///
     /// # Errors
-    /// Both sides are the same agent; invalid terms; `amount_exceeds_maximum`; for a signed proposal, `no_public_key`
-    /// and `invalid_signature`.
+    /// Both sides are the same agent; invalid terms; `amount_exceeds_maximum`; for a signed
+    /// proposal, `no_public_key` and `invalid_signature`.
     pub fn open(
         self,
         settings: &Settings,
@@ -87,6 +90,7 @@ impl Opening {
             reason: None,
             agreement: None,
         };
+
         let statement = negotiation.next_statement(self.by, self.amount);
         if self.signature.is_some() {
             verify(
@@ -95,6 +99,7 @@ impl Opening {
                 self.signature.as_deref(),
             )?;
         }
+
         negotiation.add_offer(self.by, self.amount, self.signature, statement, now);
         Ok(negotiation)
     }

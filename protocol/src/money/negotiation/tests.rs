@@ -34,7 +34,8 @@ fn public(n: u8) -> PublicKey {
 }
 
 thread_local! {
-    /// A cache of signatures by signer and text, because the model signs the same texts again and again.
+    /// A cache of signatures by signer and text, because the model signs the same texts again and
+    /// again.
     static SIGNED: RefCell<BTreeMap<(u8, String), String>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -48,6 +49,7 @@ fn sign(n: u8, text: &str) -> Option<String> {
             .map(|byte| format!("{byte:02x}"))
             .collect()
     };
+
     let signature = SIGNED.with_borrow_mut(|signed| {
         signed
             .entry((n, text.to_owned()))
@@ -147,7 +149,8 @@ fn accept_text(negotiation: &Negotiation, n: u8, value: &str) -> String {
     )
 }
 
-/// What an agent would accept: the mean of both latest offers, or the other's where it has made none.
+/// What an agent would accept: the mean of both latest offers, or the other's where it has made
+/// none.
 fn acceptable(negotiation: &Negotiation, n: u8) -> Option<String> {
     let side = negotiation.side_of(agent(n)).unwrap();
     let theirs = negotiation.latest(side.other())?.amount;
@@ -187,6 +190,7 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
     let countered = taken(&first, &offer(&first, 2, "100"));
     assert_eq!(countered.offers[1].round, 2);
     assert_eq!(countered.offers[1].offer_no, 1, "each side counts its own");
+
     let step = decide(&countered, &accept(&countered, 1, "90"), at(5));
     let agreement = agreement_of(&step);
     let after = step.change.unwrap().after;
@@ -194,12 +198,14 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
         (after.status, after.ended_by, after.agreement),
         (Status::Accepted, Some(agent(1)), Some(ID))
     );
+
     let document: Document = agreement.document.parse().unwrap();
     assert_eq!(
         (document.amount, document.accept.agent_id),
         (amount("90"), agent(1))
     );
     assert_eq!(document.verify(Some(&server().public())).unwrap().len(), 7);
+
     // The very strings.
     let client_offer = document.client_offer.unwrap();
     assert_eq!(client_offer.statement, first.offers[0].statement);
@@ -207,6 +213,7 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
         Some(&client_offer.signature),
         first.offers[0].signature.as_ref()
     );
+
     let late = refused(&after, &accept(&countered, 1, "90"));
     assert_eq!(
         (late.code, late.status),
@@ -216,6 +223,7 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
         code(&after, &offer(&after, 2, "100")),
         ErrorCode::SessionNotOpen
     );
+
     let reject = Command::Reject {
         by: agent(2),
         reason: None,
@@ -245,12 +253,14 @@ fn an_offer_is_at_most_twice_the_base_price() {
             .answer
             .is_ok()
     );
+
     assert!(decide(&first, &offer(&first, 2, "0"), at(1)).answer.is_ok());
     let refusal = refused(&first, &offer(&first, 2, "120.000001"));
     assert_eq!(
         refusal.response().as_str(),
         r#"{"reason":"amount_exceeds_maximum","max":"120"}"#
     );
+
     let too_much = Opening {
         amount: amount("121"),
         signature: None,
@@ -275,12 +285,14 @@ fn only_the_right_signature_counts() {
         key: None,
     };
     assert!(decide(&first, &with(sign(2, &right)), at(1)).answer.is_ok());
+
     let other_session = open_with(Opening {
         id: session(2),
         signature: None,
         ..opening()
     })
     .unwrap();
+
     let malleable = {
         // s + L: the same point, written in a way that strict verification does not take.
         const ORDER: [u8; 32] = [
@@ -289,11 +301,13 @@ fn only_the_right_signature_counts() {
         ];
         let mut bytes = signer(2).sign(right.as_bytes()).to_bytes();
         let mut carry = 0;
+
         for (byte, add) in bytes[32..].iter_mut().zip(ORDER) {
             let sum = u16::from(*byte) + u16::from(add) + carry;
             *byte = u8::try_from(sum & 0xFF).unwrap();
             carry = sum >> 8;
         }
+
         Some(
             bytes
                 .iter()
@@ -301,6 +315,7 @@ fn only_the_right_signature_counts() {
                 .collect::<String>(),
         )
     };
+
     let cases = [
         ("none", None),
         ("nothing", Some(String::new())),
@@ -323,6 +338,7 @@ fn only_the_right_signature_counts() {
         ("not canonical", malleable),
         ("all zeros", Some("00".repeat(64))),
     ];
+
     for (what, signature) in cases {
         assert_eq!(
             code(&first, &with(signature)),
@@ -330,10 +346,12 @@ fn only_the_right_signature_counts() {
             "{what}"
         );
     }
+
     let again = with(sign(2, &right));
     let second = taken(&first, &again);
     let repeat = second.decide(&again, &Settings::default(), &server(), at(1));
     assert!(repeat.answer.is_ok() && repeat.change.is_none());
+
     // An offer's signature does not accept.
     let accept = Command::Accept {
         by: agent(1),
@@ -343,6 +361,7 @@ fn only_the_right_signature_counts() {
         agreement: ID,
     };
     assert_eq!(code(&second, &accept), ErrorCode::InvalidSignature);
+
     let altered = Opening {
         amount: amount("81"),
         ..opening()
@@ -353,7 +372,8 @@ fn only_the_right_signature_counts() {
     );
 }
 
-/// With a key of small order a signature verifies for almost any text; none is ever taken for a key.
+/// With a key of small order a signature verifies for almost any text; none is ever taken for a
+/// key.
 #[test]
 fn keys_of_small_order_are_no_keys() {
     let mut identity = [0; 32];
@@ -378,6 +398,7 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
         code(&first, &offer(&first, 2, "100")),
         ErrorCode::NoPublicKey
     );
+
     let no_key = Command::Accept {
         by: agent(2),
         amount: None,
@@ -389,6 +410,7 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
     let Command::Offer { signature, .. } = offer(&first, 2, "100") else {
         panic!()
     };
+
     let with_key = Command::Offer {
         after_round: None,
         by: agent(2),
@@ -398,6 +420,7 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
     };
     let second = taken(&first, &with_key);
     assert_eq!(second.provider.key, Some(public(2)));
+
     // A key it gets later does not count here.
     let text = second.next_statement(Side::Provider, amount("99"));
     let new_key = Command::Offer {
@@ -413,6 +436,7 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
             .answer
             .is_ok()
     );
+
     let keyless = Opening {
         client: Party {
             agent: agent(1),
@@ -430,6 +454,7 @@ fn the_eleventh_offer_ends_it() {
     for round in 2..=10 {
         negotiation = taken(&negotiation, &offer(&negotiation, 1 + round % 2, "50"));
     }
+
     assert_eq!(negotiation.offers.len(), 10);
     let unsigned = Command::Offer {
         after_round: None,
@@ -443,6 +468,7 @@ fn the_eleventh_offer_ends_it() {
         ErrorCode::InvalidSignature,
         "what does not count ends nothing"
     );
+
     let step = decide(&negotiation, &offer(&negotiation, 2, "50"), at(1));
     assert_eq!(step.answer.unwrap_err().code, ErrorCode::RoundLimitReached);
     let change = step.change.unwrap();
@@ -451,10 +477,12 @@ fn the_eleventh_offer_ends_it() {
         (change.after.status, change.after.offers.len()),
         (Status::Expired, 10)
     );
+
     assert_eq!(
         code(&change.after, &offer(&negotiation, 2, "50")),
         ErrorCode::SessionExpired
     );
+
     // Until then the tenth can still be accepted.
     assert_eq!(negotiation.offers[9].agent_id, agent(1));
     assert!(
@@ -479,12 +507,14 @@ fn after_thirty_minutes_everything_is_refused_and_it_is_over() {
             reason: None,
         },
     ];
+
     for command in &commands {
         assert!(decide(&countered, command, end.plus_ms(-1)).answer.is_ok());
         let step = decide(&countered, command, end);
         assert_eq!(step.answer.unwrap_err().code, ErrorCode::SessionExpired);
         assert_eq!(step.change.unwrap().after.status, Status::Expired);
     }
+
     assert!(
         decide(&countered, &Command::Expire, end.plus_ms(-1))
             .change
@@ -494,9 +524,11 @@ fn after_thirty_minutes_everything_is_refused_and_it_is_over() {
         .change
         .unwrap()
         .after;
+
     for command in &commands {
         assert_eq!(code(&over, command), ErrorCode::SessionExpired);
     }
+
     assert!(decide(&over, &Command::Expire, end).change.is_none());
     assert_eq!(
         (countered.status_at(end), countered.view(end).status),
@@ -513,6 +545,7 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
         ErrorCode::OffersIncomplete,
         "there is only its own"
     );
+
     let odd = taken(&first, &offer(&first, 2, "80.000001"));
     assert!(
         decide(&odd, &accept(&odd, 1, "80"), at(1)).answer.is_ok(),
@@ -523,6 +556,7 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
         refusal.response().as_str(),
         r#"{"reason":"amount_mismatch","expected":"80"}"#
     );
+
     assert_eq!(
         code(&odd, &accept(&odd, 2, "80")),
         ErrorCode::CannotAcceptOwnMove
@@ -536,16 +570,20 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
             .answer
             .is_ok()
     );
-    // A new offer while the acceptance was on its way: the pair it names is not the latest any more.
+
+    // A new offer while the acceptance was on its way: the pair it names is not the latest any
+    // more.
     let on_its_way = accept(&odd, 1, "80");
     let moved = taken(&odd, &offer(&odd, 2, "90"));
     assert_eq!(code(&moved, &on_its_way), ErrorCode::AmountMismatch);
+
     // The same mean of another pair: the statement names the pair.
     let first = taken(&odd, &offer(&odd, 1, "70.000001"));
     let same_mean = taken(&first, &offer(&first, 2, "90"));
     let Command::Accept { signature, .. } = on_its_way else {
         panic!()
     };
+
     let replayed = Command::Accept {
         by: agent(1),
         amount: Some(amount("80")),
@@ -554,10 +592,12 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
         agreement: ID,
     };
     assert_eq!(code(&same_mean, &replayed), ErrorCode::InvalidSignature);
+
     // Without an amount the one that is expected counts.
     let Command::Accept { signature, .. } = accept(&odd, 1, "80") else {
         panic!()
     };
+
     let unnamed = Command::Accept {
         by: agent(1),
         amount: None,
@@ -577,12 +617,14 @@ fn the_only_offer_there_is_can_be_accepted() {
         refusal.response().as_str(),
         r#"{"reason":"amount_mismatch","expected":"80"}"#
     );
+
     let step = decide(&first, &accept(&first, 2, "80"), at(5));
     let document = read(agreement_of(&step).document.as_str()).unwrap();
     assert_eq!(
         (document.amount, &document.provider_offer),
         (amount("80"), &None)
     );
+
     assert!(
         document
             .accept
@@ -591,6 +633,7 @@ fn the_only_offer_there_is_can_be_accepted() {
         "{}",
         document.accept.statement
     );
+
     assert_eq!(document.verify(Some(&server().public())).unwrap().len(), 7);
     // What a side has not signed binds it to nothing, whatever a server says.
     let neither = Document {
@@ -604,6 +647,7 @@ fn the_only_offer_there_is_can_be_accepted() {
             .0
             .contains("signature from only one of the two agents")
     );
+
     let unsigned = open_with(Opening {
         signature: None,
         ..opening()
@@ -624,6 +668,7 @@ fn no_base_price_is_no_bound() {
     })
     .unwrap();
     assert_eq!(free.view(at(1)).max_amount, None);
+
     let step = decide(&free, &accept(&free, 2, "80"), at(1));
     assert!(
         read(agreement_of(&step).document.as_str())
@@ -665,12 +710,14 @@ fn an_unsigned_proposal_counts_but_cannot_be_accepted() {
         code(&countered, &accept(&countered, 1, "90")),
         ErrorCode::OffersIncomplete
     );
+
     let signed = taken(&countered, &offer(&countered, 1, "80"));
     assert_eq!(
         (signed.offers[2].round, signed.offers[2].offer_no),
         (3, 2),
         "the unsigned one has a number too"
     );
+
     assert!(
         decide(&signed, &accept(&signed, 2, "90"), at(1))
             .answer
@@ -686,6 +733,7 @@ fn what_does_not_fit_does_not_begin() {
         "{{\"a\":\"{}\"}}",
         "x".repeat(limits.negotiation_terms_bytes_max)
     );
+
     for (terms, field) in [
         ("[]", "terms"),
         ("7", "terms"),
@@ -707,6 +755,7 @@ fn what_does_not_fit_does_not_begin() {
             &terms[..2]
         );
     }
+
     let same = Opening {
         provider: party(1),
         ..opening()
@@ -715,6 +764,7 @@ fn what_does_not_fit_does_not_begin() {
         open_with(same).unwrap_err().field.as_deref(),
         Some("to_agent_id")
     );
+
     assert!(check_reason(Some(&"x".repeat(500)), &limits).is_ok());
     assert!(check_reason(Some(&"x".repeat(501)), &limits).is_err());
     assert!(check_reason(Some("a\0"), &limits).is_err());
@@ -760,6 +810,7 @@ fn no_field_of_an_agreement_can_be_changed() {
         read(&format!(r#"{{"data":{good},"meta":{{}},"errors":[]}}"#)).unwrap(),
         agreed()
     );
+
     let value: serde_json::Value = serde_json::from_str(&good).unwrap();
     let other = |value: &serde_json::Value| match value {
         serde_json::Value::String(text) if text.parse::<AgentId>().is_ok() => {
@@ -779,6 +830,7 @@ fn no_field_of_an_agreement_can_be_changed() {
         serde_json::Value::Null => serde_json::json!(agent(9)),
         _ => serde_json::json!({ "changed": true }),
     };
+
     let mut changed = 0;
     let mut check = |pointer: &str| {
         let mut forged = value.clone();
@@ -793,12 +845,14 @@ fn no_field_of_an_agreement_can_be_changed() {
         );
         changed += 1;
     };
+
     for (name, inner) in value.as_object().unwrap() {
         check(&format!("/{name}"));
         for inner in inner.as_object().into_iter().flat_map(|inner| inner.keys()) {
             check(&format!("/{name}/{inner}"));
         }
     }
+
     assert!(changed > 25, "{changed}");
     let mut more = value.clone();
     more["note"] = serde_json::json!("not attested");
@@ -811,6 +865,7 @@ fn no_field_of_an_agreement_can_be_changed() {
             .0
             .contains("another server")
     );
+
     // Another server's signature over a changed record, by somebody who has no key of the parties.
     let mut forged = Document {
         base_price: amount("1000"),
@@ -823,6 +878,7 @@ fn no_field_of_an_agreement_can_be_changed() {
         forged.verify(None).is_ok(),
         "the bound rests on the server's word"
     );
+
     assert!(
         forged.verify(Some(&server().public())).is_err(),
         "which is why its key is compared"
@@ -836,8 +892,8 @@ struct Letter {
     command: Command,
 }
 
-/// What is stored, what each party last saw of it, what is under way, how many agreements were stored, whether time is
-/// over.
+/// What is stored, what each party last saw of it, what is under way, how many agreements were
+/// stored, whether time is over.
 #[derive(Clone)]
 struct World {
     stored: Negotiation,
@@ -880,6 +936,7 @@ impl World {
             .map(|letter| letter.name.as_str())
             .collect();
         letters.sort_unstable();
+
         let seen = self.seen.each_ref().map(short);
         format!(
             "{}|{seen:?}|{letters:?}|{}|{}",
@@ -895,6 +952,7 @@ impl World {
         if seen.status != Status::Open {
             return Vec::new();
         }
+
         let name = |what: &str| {
             format!(
                 "{n} {what} after {:?}",
@@ -904,6 +962,7 @@ impl World {
                     .collect::<Vec<_>>()
             )
         };
+
         let mut letters: Vec<Letter> = ["40", "61"]
             .iter()
             .map(|value| Letter {
@@ -911,12 +970,14 @@ impl World {
                 command: offer(seen, n, value),
             })
             .collect();
+
         if let Some(value) = acceptable(seen, n) {
             letters.push(Letter {
                 name: name("accept"),
                 command: accept(seen, n, &value),
             });
         }
+
         letters.push(Letter {
             name: name("reject"),
             command: Command::Reject {
@@ -928,8 +989,8 @@ impl World {
         letters
     }
 
-    /// Delivers a letter; `None` when it changes nothing. A crash before the commit stores nothing, as if the letter
-    /// had not come.
+    /// Delivers a letter; `None` when it changes nothing. A crash before the commit stores nothing,
+    /// as if the letter had not come.
     fn bring(&self, command: &Command) -> Option<Self> {
         let step = self.stored.decide(command, &MODEL, &server(), self.now());
         let change = step.change?;
@@ -939,6 +1000,7 @@ impl World {
             Status::Open,
             "what is over stays as it is: {command:?}"
         );
+
         assert_eq!(change.after.version, before.version + 1);
         let mut after = self.clone();
         if let NegotiationEvent::Accepted(agreement) = &change.happened {
@@ -955,6 +1017,7 @@ impl World {
                 acceptable(before, accepter)
             );
         }
+
         assert!(after.agreements <= 1, "two agreements");
         assert_eq!(
             after.agreements == 1,
@@ -964,8 +1027,9 @@ impl World {
         Some(after)
     }
 
-    /// No statement that was taken is refused later: while the negotiation is open and both have signed, the side that
-    /// answers can accept, and each side can offer as long as there are rounds.
+    /// No statement that was taken is refused later: while the negotiation is open and both have
+    /// signed, the side that answers can accept, and each side can offer as long as there are
+    /// rounds.
     fn check(&self) {
         let stored = &self.stored;
         for taken in &stored.offers {
@@ -976,9 +1040,11 @@ impl World {
                 Ok(())
             );
         }
+
         if stored.status_at(self.now()) != Status::Open {
             return;
         }
+
         let next = if stored.offers.last().unwrap().agent_id == agent(1) {
             2
         } else {
@@ -989,6 +1055,7 @@ impl World {
             let document: Document = agreement_of(&step).document.parse().unwrap();
             assert!(document.verify(Some(&server().public())).is_ok());
         }
+
         if stored.offers.len() < MODEL.rounds_max {
             assert!(
                 stored
@@ -1009,11 +1076,13 @@ impl World {
                     worlds.push(world);
                 }
             }
+
             // A broadcast or an answer arrives, or the party asks.
             let mut world = self.clone();
             world.seen[usize::from(n) - 1] = self.stored.clone();
             worlds.push(world);
         }
+
         // Letters stay: each can come again, late, in any order, or never.
         for letter in &self.letters {
             let author = match letter.command {
@@ -1022,14 +1091,17 @@ impl World {
                 | Command::Reject { by, .. } => usize::from(by == agent(2)),
                 Command::Expire => continue,
             };
+
             // After a crash behind the commit, the author does not learn of the change.
             let Some(unanswered) = self.bring(&letter.command) else {
                 continue;
             };
+
             let mut answered = unanswered.clone();
             answered.seen[author] = answered.stored.clone();
             worlds.extend([answered, unanswered]);
         }
+
         worlds.extend(self.bring(&Command::Expire));
         if !self.is_late {
             worlds.push(Self {
@@ -1037,11 +1109,13 @@ impl World {
                 ..self.clone()
             });
         }
+
         worlds
     }
 }
 
-/// Every run of up to [`DEPTH`] moves, under loss, duplication, reordering, crashes and time-out: see [`World`].
+/// Every run of up to [`DEPTH`] moves, under loss, duplication, reordering, crashes and time-out:
+/// see [`World`].
 #[test]
 fn every_short_run_ends_in_one_agreement_at_most() {
     let first = opening().open(&MODEL, &Limits::default(), at(0)).unwrap();
@@ -1059,6 +1133,7 @@ fn every_short_run_ends_in_one_agreement_at_most() {
     let mut expired = 0;
     let mut rejected = 0;
     let mut full = 0;
+
     for _ in 0..DEPTH {
         let mut next = Vec::new();
         for world in layer.iter().flat_map(World::next) {
@@ -1066,6 +1141,7 @@ fn every_short_run_ends_in_one_agreement_at_most() {
                 if checked.insert((short(&world.stored), world.is_late)) {
                     world.check();
                 }
+
                 match world.stored.status {
                     Status::Accepted => agreed += 1,
                     Status::Expired if !world.is_late => full += 1,
@@ -1073,11 +1149,14 @@ fn every_short_run_ends_in_one_agreement_at_most() {
                     Status::Rejected => rejected += 1,
                     Status::Open => {}
                 }
+
                 next.push(world);
             }
         }
+
         layer = next;
     }
+
     println!(
         "{} worlds; {agreed} agreed, {rejected} rejected, {expired} expired, {full} out of rounds",
         known.len()

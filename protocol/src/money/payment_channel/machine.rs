@@ -114,6 +114,7 @@ impl Channel {
         if self.status == ChannelStatus::Pending {
             return Some(self.given_back(ChannelStatus::Expired, now));
         }
+
         if self.notice.is_some() {
             return Some(self.paid_out(
                 ChannelStatus::Closed,
@@ -122,6 +123,7 @@ impl Channel {
                 now,
             ));
         }
+
         Some(self.burnt(None, Some("lapsed"), now))
     }
 
@@ -168,12 +170,14 @@ impl Channel {
         if side == Side::A {
             return Err(ErrorCode::Forbidden.into());
         }
+
         if self.status != ChannelStatus::Pending {
             return Err(Refusal::wrong_status(
                 ErrorCode::ChannelNotOpen,
                 self.status.as_str(),
             ));
         }
+
         let key = key.ok_or(ErrorCode::NoPublicKey)?;
         let after = Self {
             status: ChannelStatus::Open,
@@ -181,6 +185,7 @@ impl Channel {
             balance_b: self.deposit_b,
             ..self.changed(now)
         };
+
         let entry = self.accounts().deposit(Side::B, self.deposit_b, now);
         let payload = channel_payload(&after);
         let told = vec![Notification {
@@ -188,6 +193,7 @@ impl Channel {
             event: event::CHANNEL_OPENED,
             payload: payload.clone(),
         }];
+
         Ok((
             Some(Step {
                 after,
@@ -226,20 +232,24 @@ impl Channel {
         if let Some(answer) = self.proposed_before(from, transfer)? {
             return Ok((None, answer));
         }
+
         if let Some(at) = self.closes_at() {
             return Err(
                 Refusal::wrong_status(ErrorCode::ChannelNotOpen, "closing").with("closes_at", &at)
             );
         }
+
         let SignedTransfer {
             amount,
             nonce,
             signature,
             ..
         } = transfer;
+
         if let Some(pending) = &self.pending {
             return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
         }
+
         self.check_nonce(*nonce, self.nonce + 1)?;
         if *amount == Amount::ZERO {
             return Err(Refusal::field(
@@ -248,8 +258,10 @@ impl Channel {
                 "must be above zero",
             ));
         }
+
         let short =
             || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
+
         // Check everything that could fail the acknowledgement now, before the payee signs.
         let (statement, _) = self.statements(from, *amount, *nonce).ok_or_else(short)?;
         self.verify(from, &statement, signature)?;
@@ -262,12 +274,14 @@ impl Channel {
             "balance_a": balances.0, "balance_b": balances.1, "signature": signature,
             "statement": statement, "lapses_at": lapses_at,
         }));
+
         let passed_on = passed_on(from, event::PROPOSE_TRANSFER, &payload);
         let told = Notification {
             to: Audience::Only(from.other()),
             event: event::TRANSFER_PROPOSED,
             payload,
         };
+
         let answer = json!({ "nonce": nonce, "lapses_at": lapses_at });
         let pending = Proposal {
             nonce: *nonce,
@@ -279,6 +293,7 @@ impl Channel {
             lapses_at,
             key: transfer.key_hash(payer),
         };
+
         let after = Self {
             pending: Some(pending),
             ..self.changed(now)
@@ -294,8 +309,9 @@ impl Channel {
         ))
     }
 
-    /// The reply to a retry of an accepted proposal. Rejecting it would make the sender sign the next nonce and pay
-    /// twice. A burnt proposal moved no money and is rejected like any old nonce.
+    /// The reply to a retry of an accepted proposal. Rejecting it would make the sender sign the
+    /// next nonce and pay twice. A burnt proposal moved no money and is rejected like any old
+    /// nonce.
     fn proposed_before(
         &self,
         from: Side,
@@ -307,9 +323,12 @@ impl Channel {
             signature,
             ..
         } = transfer;
+
         let payer = self.agent(from);
         let key = transfer.key_hash(payer);
-        // Two payments of one amount from the same state have the same signature, so only their keys tell them apart.
+
+        // Two payments of one amount from the same state have the same signature, so only their
+        // keys tell them apart.
         let is_same = |of: (u64, Amount, AgentId), statement: &str| {
             key.is_none()
                 && of == (*nonce, *amount, payer)
@@ -326,6 +345,7 @@ impl Channel {
             let answer = json!({ "nonce": pending.nonce, "lapses_at": pending.lapses_at, "duplicate": true });
             return Ok(Some(Json::of(&answer)));
         }
+
         let last = self.last.as_ref().filter(|last| {
             is_same(
                 (last.nonce, last.amount, last.from),
@@ -343,6 +363,7 @@ impl Channel {
             signature,
             ..
         } = transfer;
+
         if let Some(answer) = self.acknowledged_before(by, transfer)? {
             return Ok((None, answer));
         }
@@ -356,10 +377,12 @@ impl Channel {
         if pending.from == self.agent(by) {
             return Err(ErrorCode::Unauthorized.into());
         }
+
         self.check_nonce(*nonce, pending.nonce)?;
         if *amount != pending.amount {
             return Err(Refusal::new(ErrorCode::AmountMismatch).with("expected", &pending.amount));
         }
+
         let from = by.other();
         let none =
             || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
@@ -380,6 +403,7 @@ impl Channel {
             ack_signature: signature.clone(),
             at: now,
         };
+
         let payload = Json::of(&json!({
             "channel_id": self.id, "nonce": nonce, "amount": amount, "from": payer, "to": payee,
             "balance_a": balance_a, "balance_b": balance_b, "ack_signature": signature,
@@ -393,6 +417,7 @@ impl Channel {
             last: Some(last),
             ..self.changed(now)
         };
+
         let told = vec![Notification {
             to: Audience::Both,
             event: event::TRANSFER_COMPLETE,
@@ -419,12 +444,14 @@ impl Channel {
         let Some(last) = &self.last else {
             return Ok(None);
         };
+
         let is_same = last.nonce == transfer.nonce
             && last.amount == transfer.amount
             && last.to == self.agent(by);
         if !is_same {
             return Ok(None);
         }
+
         self.verify(by, &last.ack_statement, &transfer.signature)?;
         Ok(Some(Json::of(&json!({
             "nonce": last.nonce, "balance_a": self.balance_a, "balance_b": self.balance_b, "duplicate": true,
@@ -436,9 +463,11 @@ impl Channel {
         let Some(pending) = &self.pending else {
             return Err(Refusal::new(ErrorCode::NoTransferPending).with("nonce", &self.nonce));
         };
+
         if let Some(nonce) = rejection.nonce {
             self.check_nonce(nonce, pending.nonce)?;
         }
+
         let answer = Json::of(&json!({ "nonce": pending.nonce }));
         let mut step = self.burnt(Some(self.agent(by)), rejection.reason.as_deref(), now);
         let told = step
@@ -460,6 +489,7 @@ impl Channel {
             pending: None,
             ..self.changed(now)
         };
+
         let payload = Json::of(
             &json!({ "channel_id": self.id, "nonce": nonce, "reason": reason, "agent_id": by }),
         );
@@ -468,6 +498,7 @@ impl Channel {
             event: event::TRANSFER_REJECTED,
             payload,
         }];
+
         Step {
             after,
             entry: None,
@@ -478,7 +509,8 @@ impl Channel {
 
     fn object(&self, by: Side, objection: &Objection, now: Timestamp) -> Applied {
         let agent_id = self.agent(by);
-        // A channel is disputed only once, so the content identifies the request and its key need not be stored.
+        // A channel is disputed only once, so the content identifies the request and its key need
+        // not be stored.
         let is_same = |first: &Dispute| {
             first.agent_id == agent_id
                 && first.reason == objection.reason
@@ -490,6 +522,7 @@ impl Channel {
                 Json::of(&json!({ "status": self.status, "duplicate": true })),
             ));
         }
+
         self.check_open()?;
         let cancelled = self
             .pending
@@ -509,6 +542,7 @@ impl Channel {
             balance_a: Amount,
             balance_b: Amount,
         }
+
         // Serialised directly, without a JSON tree, so that evidence is passed on as it came.
         let payload = Json::of(&Opened {
             channel_id: self.id,
@@ -519,6 +553,7 @@ impl Channel {
             balance_a: current.balance_a,
             balance_b: current.balance_b,
         });
+
         let after = Self {
             status: ChannelStatus::Disputed,
             dispute: Some(Dispute {
@@ -530,6 +565,7 @@ impl Channel {
             notice: None,
             ..current.changed(now)
         };
+
         let passed_on = passed_on(by, event::DISPUTE, &payload);
         let told = vec![
             Notification {
@@ -539,6 +575,7 @@ impl Channel {
             },
             passed_on,
         ];
+
         let step = Step {
             after,
             entry: None,
@@ -585,6 +622,7 @@ fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
                 version: first.after.version,
                 ..second.after
             };
+
             Some(Step {
                 after,
                 entry: first.entry.or(second.entry),

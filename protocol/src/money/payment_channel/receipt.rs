@@ -1,4 +1,5 @@
-//! What the store keeps of each executed transfer, so that a repeated request is recognised however many have followed it.
+//! What the store keeps of each executed transfer, so that a repeated request is recognised however
+//! many have followed it.
 
 use serde_json::json;
 
@@ -77,7 +78,8 @@ impl Receipt {
     /// The reply to a repeat of the transfer, with the channel's current balances.
     #[must_use]
     pub fn reply(&self, channel: &Channel) -> Json {
-        // First-release clients read `lapses_at`. After its execution a transfer can no longer be acknowledged.
+        // First-release clients read `lapses_at`. After its execution a transfer can no longer be
+        // acknowledged.
         Json::of(&json!({
             "nonce": self.nonce, "lapses_at": self.at, "balance_a": channel.balance_a, "balance_b": channel.balance_b,
             "duplicate": true,

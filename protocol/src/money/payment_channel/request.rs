@@ -53,6 +53,7 @@ impl OpenRequest {
             };
             return Err(Refusal::field(ErrorCode::InvalidAmount, "deposit", message));
         }
+
         let channel = Channel {
             id: self.channel_id.unwrap_or(id),
             version: 1,

@@ -111,6 +111,7 @@ impl Subject {
             self.told
                 .extend(step.told.iter().map(|told| (told.to, told.event)));
         }
+
         answer
     }
 
@@ -249,10 +250,12 @@ fn what_is_not_accepted_expires() {
         (late.code, late.status),
         (ErrorCode::ChannelNotOpen, Some("expired"))
     );
+
     assert_eq!(subject.channel.status, ChannelStatus::Expired);
     let [refund] = subject.entries.as_slice() else {
         panic!("{:?}", subject.entries)
     };
+
     assert_eq!(
         refund.delta_of(&Account::Agent(agent(Side::A))).to_string(),
         "10"
@@ -261,7 +264,8 @@ fn what_is_not_accepted_expires() {
     assert_eq!(subject.entries.len(), 1, "once");
 }
 
-/// Until a channel is accepted, its opener can cancel it and the other side can decline it; afterwards nobody can.
+/// Until a channel is accepted, its opener can cancel it and the other side can decline it;
+/// afterwards nobody can.
 #[test]
 fn what_is_not_accepted_can_be_cancelled() {
     for side in [Side::A, Side::B] {
@@ -272,11 +276,14 @@ fn what_is_not_accepted_can_be_cancelled() {
         let [refund] = subject.entries.as_slice() else {
             panic!("{:?}", subject.entries)
         };
+
         assert_eq!(
             refund.delta_of(&Account::Agent(agent(Side::A))).to_string(),
             "10"
         );
-        // A second cancel succeeds too: the first answer may have been lost, or both sides may have cancelled at once.
+
+        // A second cancel succeeds too: the first answer may have been lost, or both sides may have
+        // cancelled at once.
         subject.party(side.other(), Action::Cancel).unwrap();
         let late = subject
             .party(Side::B, Action::Accept(Some(key(Side::B))))
@@ -285,22 +292,26 @@ fn what_is_not_accepted_can_be_cancelled() {
             (late.code, late.status),
             (ErrorCode::ChannelNotOpen, Some("cancelled"))
         );
+
         subject.now = at(HOUR_MS);
         subject.ask(&Command::Due).unwrap();
         assert_eq!(subject.entries.len(), 1, "once");
     }
+
     let mut subject = Subject::pending();
     let outsider = Command::Party(stranger(), Action::Cancel);
     assert_eq!(
         subject.ask(&outsider).unwrap_err().code,
         ErrorCode::Unauthorized
     );
+
     subject.now = at(HOUR_MS);
     let late = subject.party(Side::A, Action::Cancel).unwrap_err();
     assert_eq!(
         (late.code, late.status),
         (ErrorCode::ChannelNotOpen, Some("expired"))
     );
+
     let mut subject = Subject::open();
     assert_eq!(
         subject.code(Side::A, Action::Cancel),
@@ -326,6 +337,7 @@ fn proposals_are_bounded_and_numbered() {
             r#"{"reason":"invalid_nonce","expected":1}"#
         );
     }
+
     let zero = SignedTransfer {
         amount: Amount::ZERO,
         ..good.clone()
@@ -334,6 +346,7 @@ fn proposals_are_bounded_and_numbered() {
         subject.code(Side::A, Action::Propose(zero)),
         ErrorCode::InvalidAmount
     );
+
     let much = SignedTransfer {
         amount: amount("10.000001"),
         ..good.clone()
@@ -343,6 +356,7 @@ fn proposals_are_bounded_and_numbered() {
         refusal.response().as_str(),
         r#"{"reason":"insufficient_balance","available":"10"}"#
     );
+
     subject
         .party(Side::A, Action::Propose(good.clone()))
         .unwrap();
@@ -354,12 +368,14 @@ fn proposals_are_bounded_and_numbered() {
             (to_other, event::PROPOSE_TRANSFER)
         ]
     );
+
     // One at a time, from either side.
     let (another, _) = subject.transfer(Side::A, "2.6", 1);
     assert_eq!(
         subject.code(Side::A, Action::Propose(another.clone())),
         ErrorCode::TransferPending
     );
+
     let (other, _) = subject.transfer(Side::B, "1", 2);
     assert_eq!(
         subject.code(Side::B, Action::Propose(other)),
@@ -367,6 +383,7 @@ fn proposals_are_bounded_and_numbered() {
     );
     subject.party(Side::B, Action::Acknowledge(ack)).unwrap();
     assert_eq!(subject.balances(), ("7.5".into(), "12.5".into()));
+
     let again = subject
         .party(Side::A, Action::Propose(another))
         .unwrap_err();
@@ -376,8 +393,8 @@ fn proposals_are_bounded_and_numbered() {
     );
 }
 
-/// A payer that repeats a transfer after a lost answer learns that the transfer was taken, and does not pay again under
-/// the next nonce.
+/// A payer that repeats a transfer after a lost answer learns that the transfer was taken, and does
+/// not pay again under the next nonce.
 #[test]
 fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
     let mut subject = Subject::open();
@@ -404,26 +421,31 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
         );
         serde_json::from_str::<serde_json::Value>(answer.as_str()).unwrap()
     };
+
     let pending = again(&mut subject);
     let first: serde_json::Value = serde_json::from_str(first.as_str()).unwrap();
     assert_eq!(
         (&pending["duplicate"], &pending["lapses_at"]),
         (&true.into(), &first["lapses_at"])
     );
+
     subject.party(Side::B, Action::Acknowledge(ack)).unwrap();
     let executed = again(&mut subject);
     assert_eq!(
         (&executed["nonce"], &executed["duplicate"]),
         (&1.into(), &true.into())
     );
+
     assert_eq!(
         (&executed["balance_a"], &executed["balance_b"]),
         (&"7.5".into(), &"12.5".into())
     );
+
     // The other side's update does not hide it.
     let (theirs, _) = subject.transfer(Side::B, "1", 2);
     subject.party(Side::B, Action::Propose(theirs)).unwrap();
     assert_eq!(again(&mut subject)["duplicate"], true);
+
     // Another signature is another transfer, and so is the other side's.
     let forged = SignedTransfer {
         signature: sign(Side::A, "x"),
@@ -433,6 +455,7 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
         subject.code(Side::A, Action::Propose(forged)),
         ErrorCode::TransferPending
     );
+
     assert_eq!(
         subject.code(Side::B, Action::Propose(propose.clone())),
         ErrorCode::TransferPending
@@ -557,6 +580,7 @@ fn what_is_not_taken_is_burnt() {
             }
             _ => subject.now = at(1 + PERIODS.proposal_ms),
         }
+
         let refusal = subject
             .party(Side::B, Action::Acknowledge(ack.clone()))
             .unwrap_err();
@@ -565,6 +589,7 @@ fn what_is_not_taken_is_burnt() {
             r#"{"reason":"invalid_nonce","expected":2}"#,
             "{how}"
         );
+
         assert_eq!(
             subject.told[0],
             (Audience::Both, event::TRANSFER_REJECTED),
@@ -575,12 +600,14 @@ fn what_is_not_taken_is_burnt() {
             "withdrawn" => vec![(Audience::Only(Side::B), event::REJECT_TRANSFER)],
             _ => Vec::new(),
         };
+
         assert_eq!(subject.told[1..], passed_on, "{how}");
         assert_eq!(
             (subject.channel.nonce, subject.balances()),
             (1, ("10".into(), "10".into())),
             "{how}"
         );
+
         assert_eq!(
             subject.code(Side::A, Action::Propose(propose)),
             ErrorCode::InvalidNonce,
@@ -591,12 +618,14 @@ fn what_is_not_taken_is_burnt() {
             (subject.channel.nonce, subject.balances()),
             (2, ("7.5".into(), "12.5".into()))
         );
+
         assert_eq!(
             subject.code(Side::B, Action::Acknowledge(ack)),
             ErrorCode::InvalidNonce,
             "{how}"
         );
     }
+
     let mut subject = Subject::open();
     assert_eq!(
         subject.code(Side::A, reject()),
@@ -604,6 +633,7 @@ fn what_is_not_taken_is_burnt() {
     );
     let (propose, _) = subject.transfer(Side::A, "1", 1);
     subject.party(Side::A, Action::Propose(propose)).unwrap();
+
     let another = Action::Reject(Rejection {
         reason: None,
         nonce: Some(2),
@@ -622,6 +652,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
         .unwrap();
     subject.told.clear();
     subject.party(Side::B, dispute()).unwrap();
+
     let told = [
         (Audience::Both, event::TRANSFER_REJECTED),
         (Audience::Both, event::DISPUTE_OPENED),
@@ -629,6 +660,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
     ];
     assert_eq!(subject.told, told);
     assert_eq!(subject.channel.nonce, 2, "the pending one is burnt");
+
     let close = subject.close_request("7.5", "12.5");
     let actions = [
         Action::Propose(propose),
@@ -637,6 +669,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
         dispute(),
         Action::Close(close),
     ];
+
     for action in actions {
         for side in [Side::A, Side::B] {
             assert_eq!(
@@ -646,6 +679,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
             );
         }
     }
+
     let wrong = Resolution {
         balance_a: Some(amount("1")),
         balance_b: Some(amount("1")),
@@ -656,6 +690,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
         refusal.response().as_str(),
         r#"{"reason":"amount_mismatch","expected":"20"}"#
     );
+
     let over = Resolution {
         balance_a: Some(amount("20.000001")),
         balance_b: None,
@@ -665,6 +700,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
         subject.ask(&Command::Resolve(over)).unwrap_err().code,
         ErrorCode::AmountMismatch
     );
+
     for (given, expected) in [
         (Resolution::default(), ("7.5", "12.5")),
         (
@@ -690,6 +726,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
         let step = step.unwrap();
         assert!(answer.is_ok());
         assert_eq!(step.after.status, ChannelStatus::Closed);
+
         let paid = (
             step.after.balance_a.to_string(),
             step.after.balance_b.to_string(),
@@ -697,6 +734,7 @@ fn disputes_stop_everything_until_they_are_resolved() {
         assert_eq!(paid, (expected.0.into(), expected.1.into()));
         assert!(step.entry.unwrap().is_balanced());
     }
+
     let mut open = Subject::open();
     let early = open
         .ask(&Command::Resolve(Resolution::default()))
@@ -721,12 +759,14 @@ fn closing_takes_both() {
             ..good.clone()
         }
     };
+
     for (a, b) in [(Side::A, Side::A), (Side::B, Side::B), (Side::B, Side::A)] {
         assert_eq!(
             subject.code(Side::A, Action::Close(both(a, b))),
             ErrorCode::InvalidSignature
         );
     }
+
     let old = {
         let text = statement::close(&id(), 0, (amount("10"), amount("10")));
         CloseRequest {
@@ -741,6 +781,7 @@ fn closing_takes_both() {
         ErrorCode::InvalidSignature,
         "of before"
     );
+
     let sum = subject.close_request("7.5", "12.500001");
     assert_eq!(
         subject.code(Side::A, Action::Close(sum)),
@@ -756,6 +797,7 @@ fn closing_takes_both() {
         busy.code(Side::A, Action::Close(good.clone())),
         ErrorCode::TransferPending
     );
+
     // Either may show it, and the two may agree on other balances than the last.
     for side in [Side::A, Side::B] {
         let mut one = Subject {
@@ -766,6 +808,7 @@ fn closing_takes_both() {
         one.told.clear();
         one.party(side, Action::Close(request.clone())).unwrap();
         assert_eq!(one.told, [(Audience::Both, event::CHANNEL_CLOSED)]);
+
         let payout = one.entries.last().unwrap();
         assert_eq!(
             payout.delta_of(&Account::Agent(agent(Side::A))).to_string(),
@@ -773,12 +816,14 @@ fn closing_takes_both() {
         );
         one.party(side, Action::Close(request)).unwrap();
         assert_eq!(one.told.len(), 1, "a repeat changes nothing");
+
         let again = one.party(side, Action::Close(good.clone())).unwrap_err();
         assert_eq!(
             (again.code, again.status),
             (ErrorCode::ChannelNotOpen, Some("closed"))
         );
     }
+
     subject.party(Side::B, Action::Close(good)).unwrap();
     assert_eq!(subject.channel.status, ChannelStatus::Closed);
 }
@@ -863,6 +908,7 @@ fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
         })
     };
     subject.party(Side::A, keyed("one", "1", 1)).unwrap();
+
     let repeat: serde_json::Value = subject
         .party(Side::A, keyed("one", "1", 2))
         .unwrap()
@@ -872,6 +918,7 @@ fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
         (&repeat["nonce"], &repeat["duplicate"]),
         (&1.into(), &true.into())
     );
+
     assert_eq!(
         subject.code(Side::A, keyed("one", "2", 1)),
         ErrorCode::IdempotencyMismatch
@@ -884,8 +931,8 @@ fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
     subject.party(Side::A, keyed("one", "2", 2)).unwrap();
 }
 
-/// A signature is refused if it is altered, of another channel or purpose, by another key, or not in its canonical
-/// spelling.
+/// A signature is refused if it is altered, of another channel or purpose, by another key, or not
+/// in its canonical spelling.
 #[test]
 fn signatures_that_are_none() {
     let mut subject = Subject::open();
@@ -894,6 +941,7 @@ fn signatures_that_are_none() {
         .channel
         .statements(Side::A, amount("2.5"), 1)
         .unwrap();
+
     let elsewhere = Channel {
         id: PaymentChannelId::new(at(0), [8; 10]),
         ..subject.channel.clone()
@@ -901,8 +949,10 @@ fn signatures_that_are_none() {
     let of_elsewhere = elsewhere.statements(Side::A, amount("2.5"), 1).unwrap().0;
     let mut raw = BASE64.decode(&good.signature).unwrap();
     raw[10] ^= 1;
+
     let altered = BASE64.encode(&raw);
     raw[10] ^= 1;
+
     // S plus the order of the group: the same point, another spelling.
     let order: [u8; 32] = [
         0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde,
@@ -914,6 +964,7 @@ fn signatures_that_are_none() {
         *byte = u8::try_from(sum & 0xFF).unwrap();
         carry = sum >> 8;
     }
+
     let malleable = BASE64.encode(&raw);
     for (what, signature) in [
         ("altered", altered),
@@ -941,6 +992,7 @@ fn signatures_that_are_none() {
             "{what}"
         );
     }
+
     // A key of small order would verify almost anything: it is none.
     assert!(PublicKey::parse(&BASE64.encode([0; 32])).is_err());
     let mut one = [0; 32];
@@ -957,10 +1009,12 @@ fn a_record_comes_back_as_it_was_written() {
     subject.party(Side::B, Action::Propose(propose)).unwrap();
     let open = subject.channel.clone();
     subject.party(Side::B, dispute()).unwrap();
+
     let disputed = subject.channel.clone();
     subject
         .ask(&Command::Resolve(Resolution::default()))
         .unwrap();
+
     for channel in [pending_channel("1", "0"), open, disputed, subject.channel] {
         let text = serde_json::to_string(&channel).unwrap();
         assert_eq!(serde_json::from_str::<Channel>(&text).unwrap(), channel);

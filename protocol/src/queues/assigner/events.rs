@@ -1,5 +1,5 @@
-//! Where a batch meets events from outside. It has the task's lock when it stores one and when it parks the task, so
-//! whichever comes second wakes the task.
+//! Where a batch meets events from outside. It has the task's lock when it stores one and when it
+//! parks the task, so whichever comes second wakes the task.
 
 use std::sync::Arc;
 
@@ -24,6 +24,7 @@ impl Assigner<'_> {
         if matches!(arrival, Arrival::New(_)) {
             job.take_signal(Signal::Event(event.name.clone()), self.batch.now);
         }
+
         self.result.deliveries.push(Delivery {
             task: id,
             provider,
@@ -33,7 +34,8 @@ impl Assigner<'_> {
         Ok(job.work.attempt)
     }
 
-    /// Wakes a task that was just parked for an event which had come while the request was on its way.
+    /// Wakes a task that was just parked for an event which had come while the request was on its
+    /// way.
     pub(super) fn wake_if_unseen(&mut self, id: TaskId, event: &Event) {
         let unseen = event
             .awaited_events()

@@ -1,4 +1,5 @@
-//! Where a batch asks the owners' rules: before a claim, after its end, and for the jobs in wait lanes.
+//! Where a batch asks the owners' rules: before a claim, after its end, and for the jobs in wait
+//! lanes.
 
 use std::collections::HashSet;
 
@@ -28,6 +29,7 @@ impl Assigner<'_> {
         if self.admission.rules().sets.is_empty() {
             return;
         }
+
         let claiming = self
             .batch
             .events
@@ -42,6 +44,7 @@ impl Assigner<'_> {
                 self.admission.want(job, Purpose::Decide);
             }
         }
+
         // Allowances that are locked in one go are locked in the same order on all nodes.
         if self.admission.has_wanted() {
             let claimed = jobs.iter().filter(|job| job.work.held().is_some());
@@ -51,7 +54,8 @@ impl Assigner<'_> {
         }
     }
 
-    /// Asks for the allowances of the claims that the events have ended, of the rules' questions, and of the new jobs.
+    /// Asks for the allowances of the claims that the events have ended, of the rules' questions,
+    /// and of the new jobs.
     pub fn want_allowances_after_events(&mut self) {
         for job in self.jobs.values().chain(&self.batch.new_jobs) {
             let has_asked = job.work.waits.budget.rule_question.is_some();
@@ -94,7 +98,8 @@ impl Assigner<'_> {
             .for_each(|job| self.admission.want(job, Purpose::Choose));
     }
 
-    /// Treats the rows whose allowances another transaction has as if they were locked. Returns the position of the first.
+    /// Treats the rows whose allowances another transaction has as if they were locked. Returns the
+    /// position of the first.
     pub fn skip_undecidable(&mut self, rows: &mut [(Place, Option<Job>)]) -> Option<i64> {
         let mut first = None;
         for ((position, _), job) in rows {
@@ -114,10 +119,12 @@ impl Assigner<'_> {
         else {
             return Ok(());
         };
+
         let is_counted = self.admission.has_claim(job) || job.work.status().is_final();
         let Some(full) = self.admission.full_for(job).filter(|_| !is_counted) else {
             return Ok(());
         };
+
         // Any other refusal comes first, and a result needs no room.
         let mut tried = job.clone();
         if tried.apply(event, self.batch.now, 0).is_err() || tried.work.held().is_none() {
@@ -126,10 +133,12 @@ impl Assigner<'_> {
         if tried.work.attempt == job.work.attempt {
             return Err(claim_lost(job.work.attempt));
         }
+
         // A named provider that was sent the task is at work already.
         if !matches!(event, Event::Claim(..)) && !job.is_limited() {
             return Ok(());
         }
+
         // A named provider is then sent the task again when it is admitted.
         if job.work.phase == Phase::Queued {
             job.take_signal(self.admission.limit(job, full), self.batch.now);
@@ -146,13 +155,16 @@ impl Assigner<'_> {
             self.admission.full_for(job)
         };
         let Some(full) = full else { return false };
-        // It was the first of its wait lane, and another job has taken the room that it was admitted for.
+
+        // It was the first of its wait lane, and another job has taken the room that it was
+        // admitted for.
         job.goes_first = job.work.waits.rule.is_some();
         job.take_signal(self.admission.limit(job, full), self.batch.now);
         true
     }
 
-    /// Chooses among the first wait lanes of an allowance, and says how many rows to read from each.
+    /// Chooses among the first wait lanes of an allowance, and says how many rows to read from
+    /// each.
     pub fn choose_wait_lanes(
         &mut self,
         id: AllowanceId,
@@ -179,12 +191,14 @@ impl Assigner<'_> {
         if self.skip_undecidable(&mut rows).is_some() {
             return self.admission.postpone(&lane);
         }
+
         let stored = rows.into_iter().filter_map(|(_, job)| job);
         // The batch may have a newer state of a job.
         let mut jobs: Vec<Job> = stored
             .map(|job| self.jobs.get(&job.id).cloned().unwrap_or(job))
             .collect();
         jobs.retain(|job| job.work.phase == Phase::Limited(lane.lane));
+
         let signals: Vec<Signal> = self.admission.serve(lane, limit, &jobs);
         for (mut job, signal) in jobs.into_iter().zip(signals) {
             job.take_signal(signal, self.batch.now);

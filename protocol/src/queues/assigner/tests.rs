@@ -61,6 +61,7 @@ fn batch(slots: &[usize], new: u8) -> Batch {
         free,
         load: Load::default(),
     };
+
     Batch {
         scans: vec![Scan {
             lane: new_job(0).lane,
@@ -91,6 +92,7 @@ fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult
         blocked: [].into(),
         is_barred: false,
     };
+
     let rules = Rulebook::default();
     let mut assigner = Assigner::new(batch, &rules, [(AGENT, candidate)].into(), Vec::new());
     assigner.apply_events(named);
@@ -101,6 +103,7 @@ fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult
         assigner.assign_queued(&mut cursor, rows.collect());
         assigner.end_scan(cursor);
     }
+
     assigner.assign_new();
     let (jobs, _, result) = assigner.finish();
     (jobs, result)
@@ -124,6 +127,7 @@ fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
     claimed
         .apply(&Event::Claim(socket(9), None), Timestamp::default(), 0)
         .unwrap();
+
     let batch = Batch {
         events: vec![(id(1), Event::Undelivered(1))],
         ..batch(&[1], 1)
@@ -143,12 +147,14 @@ fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
         task.queue.as_mut().unwrap().terms.priority = priority;
         Job::new_task(Arc::new(task))
     };
+
     let new = [
         (1, "a", Priority::Idle),
         (2, "a", Priority::Urgent),
         (3, "a", Priority::Urgent),
         (4, "b", Priority::Idle),
     ];
+
     let (_, result) = decide(
         &Batch {
             new_jobs: new.map(job).into(),

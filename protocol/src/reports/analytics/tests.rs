@@ -51,12 +51,14 @@ fn tasks_count_for_their_provider() {
             (task.provider, "code".into(), expected, true)
         );
     }
+
     let task = task(TaskStatus::Pending);
     assert_eq!(Event::TaskCreated(&task).counts().2.tasks_created, 1);
     assert!(
         !Event::TaskReassigned(&task).counts().3,
         "it is one task among all"
     );
+
     let amount = Amount::parse("2.5").unwrap();
     let earned = Event::Earned {
         agent: task.client,
@@ -99,6 +101,7 @@ fn periods_begin_at_whole_intervals_and_others_are_refused() {
             "{name}"
         );
     }
+
     for bad in ["", "2h", "1H", "year", "ALL"] {
         let refusal = Period::parse(Some(bad)).unwrap_err();
         assert_eq!(refusal.code, ErrorCode::InvalidPeriod, "{bad}");
@@ -123,6 +126,7 @@ fn no_series_has_more_points_than_it_may() {
                     ..Figures::default()
                 },
             )];
+
             let from = period.from(interval, at(0));
             let to = at(0);
             let points = time_series(
@@ -133,6 +137,7 @@ fn no_series_has_more_points_than_it_may() {
                 to,
                 &rows,
             );
+
             assert!(
                 (1..=POINTS_MAX).contains(&points.len()),
                 "{name} {asked:?}: {}",
@@ -141,6 +146,7 @@ fn no_series_has_more_points_than_it_may() {
             assert_eq!(points.last().unwrap().t, interval.floor(at(0)));
         }
     }
+
     assert_eq!(
         shown_interval(Period::Hour, Some(Interval::Minute), at(0)),
         Interval::Minute
@@ -150,6 +156,7 @@ fn no_series_has_more_points_than_it_may() {
         Interval::Hour,
         "1440 are too many"
     );
+
     assert_eq!(
         shown_interval(Period::Month, Some(Interval::Hour), at(0)),
         Interval::Hour
@@ -180,6 +187,7 @@ fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
             },
         ),
     ];
+
     let from = Interval::Hour.floor(at(-2 * HOUR_MS));
     let to = at(0);
     let values = |metric: &str| {
@@ -192,6 +200,7 @@ fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
         values("success_rate"),
         [0.75.into(), serde_json::Value::Null, 1.0.into()]
     );
+
     assert_eq!(
         values("avg_duration_ms"),
         [0.into(), serde_json::Value::Null, 7.into()]
@@ -205,6 +214,7 @@ fn a_series_has_a_point_for_every_interval_and_knows_its_metrics() {
             .as_str()
             .contains("\"metrics\":[\"tasks_total\"")
     );
+
     for name in Metric::names() {
         assert_eq!(Metric::parse(name).unwrap().name(), name);
     }
@@ -222,6 +232,7 @@ fn revenue_is_summed_by_day_and_by_capability() {
         (at(DAY_MS), earned(4)),
         (at(2 * DAY_MS), earned(0)),
     ];
+
     let by_capability = vec![
         ("a".to_owned(), earned(3)),
         ("b".to_owned(), earned(4)),
@@ -257,6 +268,7 @@ fn a_heatmap_counts_by_the_hour_of_the_week() {
         ),
         (7, true)
     );
+
     assert_eq!(
         (map.counts[1][22], map.counts[0][22]),
         (3, 5),

@@ -1,6 +1,7 @@
 //! Views of figures: sums, time series, revenue and the heatmap.
 //!
-//! A series that would exceed `POINTS_MAX` uses a coarser interval and reports which, so the period is never truncated.
+//! A series that would exceed `POINTS_MAX` uses a coarser interval and reports which, so the period
+//! is never truncated.
 
 use serde::Serialize;
 
@@ -74,6 +75,7 @@ pub fn shown_interval(period: Period, asked: Option<Interval>, now: Timestamp) -
         Period::Day | Period::Week => Interval::Hour,
         Period::Month | Period::Quarter | Period::All => Interval::Day,
     });
+
     while interval < Interval::Day {
         let length = now.ms_since(period.from(interval, now));
         let points = usize::try_from(length / interval.ms())
@@ -84,6 +86,7 @@ pub fn shown_interval(period: Period, asked: Option<Interval>, now: Timestamp) -
         }
         interval = interval.coarser();
     }
+
     interval
 }
 
@@ -117,6 +120,7 @@ pub fn time_series(
     let mut rows = rows.iter().skip_while(|(at, _)| *at < begin).peekable();
     let mut points = Vec::new();
     let mut at = begin;
+
     while at <= last && points.len() < POINTS_MAX {
         let mut figures = Figures::default();
         while let Some((_, row)) = rows.next_if(|(row, _)| *row < at.plus_ms(interval.ms())) {
@@ -128,6 +132,7 @@ pub fn time_series(
         });
         at = at.plus_ms(interval.ms());
     }
+
     points
 }
 
@@ -174,6 +179,7 @@ pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)
             _ => days.push((day, figures.revenue)),
         }
     }
+
     let mut by_capability: Vec<_> = by_capability
         .into_iter()
         .filter(|(_, figures)| figures.revenue > 0)
@@ -233,6 +239,7 @@ pub fn heatmap(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> H
             *count = count.saturating_add(figures.tasks_created);
         }
     }
+
     let days = [
         "monday",
         "tuesday",
@@ -242,6 +249,7 @@ pub fn heatmap(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> H
         "saturday",
         "sunday",
     ];
+
     HeatmapView {
         period,
         from: first(period, from, to, rows),

@@ -26,6 +26,7 @@ fn a_time_that_summer_time_removes_runs_when_the_gap_ends() {
         "2027-03-29T02:30+02:00",
     ];
     assert_times("30 2 * * *", "Europe/Berlin", "2027-03-27T00:00Z", &berlin);
+
     let new_york = ["2027-03-14T03:00-04:00", "2027-03-15T02:00-04:00"];
     assert_times(
         "0,30 2 * * *",
@@ -33,6 +34,7 @@ fn a_time_that_summer_time_removes_runs_when_the_gap_ends() {
         "2027-03-14T00:00Z",
         &new_york,
     );
+
     let lord_howe = [
         "2027-10-03T02:30+11:00",
         "2027-10-03T02:45+11:00",
@@ -58,6 +60,7 @@ fn a_time_that_the_end_of_summer_time_repeats_runs_once() {
         "2027-10-31T02:10+01:00",
         &berlin[1..],
     );
+
     let new_york = [
         "2027-11-07T01:00-04:00",
         "2027-11-07T01:30-04:00",
@@ -69,6 +72,7 @@ fn a_time_that_the_end_of_summer_time_repeats_runs_once() {
         "2027-11-07T00:00Z",
         &new_york,
     );
+
     let lord_howe = ["2027-04-04T01:45+11:00", "2027-04-05T01:45+10:30"];
     assert_times(
         "45 1 * * *",
@@ -76,6 +80,7 @@ fn a_time_that_the_end_of_summer_time_repeats_runs_once() {
         "2027-04-03T00:00Z",
         &lord_howe,
     );
+
     let santiago = ["2027-04-03T23:30-03:00", "2027-04-04T23:30-04:00"];
     assert_times(
         "30 23 * * *",
@@ -94,6 +99,7 @@ fn an_expression_with_every_hour_keeps_its_pace_through_both_changes() {
         "2027-10-31T02:00Z",
     ];
     assert_times("*/30 * * * *", "Europe/Berlin", "2027-10-31T00:00Z", &back);
+
     let forward = [
         "2027-03-28T00:30Z",
         "2027-03-28T01:00Z",
@@ -105,6 +111,7 @@ fn an_expression_with_every_hour_keeps_its_pace_through_both_changes() {
         "2027-03-28T00:00Z",
         &forward,
     );
+
     assert_times(
         "30 * * * *",
         "Europe/Berlin",
@@ -132,6 +139,7 @@ fn expressions_and_zones_are_read_as_people_type_them() {
     ] {
         assert_times(expression, "utc", "2027-01-01T12:00Z", &[expected]);
     }
+
     assert_times(
         "0 8 * * *",
         " america/new york",
@@ -165,6 +173,7 @@ fn what_cannot_be_read_gets_a_message_that_names_the_cause() {
             refusal.sentence()
         );
     }
+
     for (name, cause) in [
         ("Santiago", "America/Santiago"),
         ("EST", "abbreviation"),
@@ -172,6 +181,7 @@ fn what_cannot_be_read_gets_a_message_that_names_the_cause() {
     ] {
         assert!(zone(name).unwrap_err().sentence().contains(cause), "{name}");
     }
+
     assert_eq!(
         Cron::read("0 0 30 2 *", TimeZone::UTC)
             .unwrap()

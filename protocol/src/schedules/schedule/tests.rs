@@ -62,6 +62,7 @@ fn the_same_timing_keeps_its_next_time_and_after_ms_moves_it() {
         json!({ "every_ms": HOUR_MS, "if_busy": "queue" }),
         at(5_000)
     )));
+
     assert_eq!(schedule.due_at(), Some(at(HOUR_MS)));
     for sent_ms in [6_000, 7_000] {
         schedule.redeclare(&declare(json!({ "after_ms": 2_000 }), at(sent_ms)));
@@ -90,6 +91,7 @@ fn after_an_outage_only_the_newest_time_runs_and_only_within_late_ms() {
         schedule.advance(at(3 * DAY_MS + 9 * HOUR_MS)),
         Some(at(3 * DAY_MS + 8 * HOUR_MS))
     );
+
     assert_eq!(outcomes(&schedule), [(at(8 * HOUR_MS), Outcome::Missed)]);
     assert_eq!(schedule.advance(at(4 * DAY_MS + 9 * HOUR_MS + 1)), None);
     assert_eq!(
@@ -108,6 +110,7 @@ fn a_single_time_never_runs_twice_however_often_it_is_declared() {
     assert_eq!(schedule.advance(at(8 * HOUR_MS)), Some(at(8 * HOUR_MS)));
     schedule.redeclare(&declare(fields.clone(), at(9 * HOUR_MS)));
     assert_eq!(schedule.advance(at(9 * HOUR_MS)), None);
+
     let gone_at = schedule.due_at().unwrap();
     assert!(schedule.has_expired(gone_at) && !schedule.has_expired(gone_at.plus_ms(-1)));
     let anew = declare(fields, gone_at.plus_ms(1));
@@ -123,6 +126,7 @@ fn a_pause_outlasts_a_declaration_and_its_times_are_not_made_up_for() {
         json!({ "every_ms": HOUR_MS, "late_ms": 5_000 }),
         at(2),
     ));
+
     assert_eq!(schedule.due_at(), None);
     assert_eq!(schedule.advance(at(2 * HOUR_MS)), None);
     schedule.set_paused(false, at(2 * HOUR_MS + 1));

@@ -1,4 +1,5 @@
-//! Tests statements against the test vectors and `docs/signing.md`, and that invalid ones are rejected.
+//! Tests statements against the test vectors and `docs/signing.md`, and that invalid ones are
+//! rejected.
 
 use std::collections::HashMap;
 
@@ -17,6 +18,7 @@ fn vectors() -> HashMap<&'static str, (String, &'static str)> {
             entries.insert(name, (serde_json::from_str(text).unwrap(), signature));
         }
     }
+
     entries
 }
 
@@ -44,6 +46,7 @@ fn every_vector_is_written_and_verified() {
         amount: amount("2.5"),
         balances: (amount("7.5"), amount("12.5")),
     };
+
     let payload: Json = serde_json::from_str(r#"{ "b": "x", "a": 1.0 }"#).unwrap();
     let message = Message {
         from: &"agent-a",
@@ -53,6 +56,7 @@ fn every_vector_is_written_and_verified() {
         dedup_key: Some("key-1"),
         payload: Digest::of_json(&payload).unwrap(),
     };
+
     let closing = close(&"chan-1", 1, (amount("7.5"), amount("12.5")));
     let written = [
         (
@@ -91,6 +95,7 @@ fn every_vector_is_written_and_verified() {
             message.statement().unwrap(),
         ),
     ];
+
     let vectors = vectors();
     assert_eq!(vectors.len(), written.len(), "each is tried");
     for (name, signer, text) in &written {
@@ -102,6 +107,7 @@ fn every_vector_is_written_and_verified() {
             key(other).verify(text, signature).is_err(),
             "{name} by the other"
         );
+
         // A signature is good for its own statement and no other.
         for (elsewhere, _, statement) in
             written.iter().filter(|(_, _, statement)| statement != text)
@@ -111,6 +117,7 @@ fn every_vector_is_written_and_verified() {
                 "{name} for {elsewhere}"
             );
         }
+
         // Nor is an altered one good: every bit counts.
         let bytes = crate::signing::decode::<64>(signature).unwrap();
         for bit in 0..512 {
@@ -126,6 +133,7 @@ fn every_vector_is_written_and_verified() {
 fn a_signature_has_one_spelling_of_its_number() {
     let (text, signature) = &vectors()["close signature_a"];
     let mut bytes = crate::signing::decode::<64>(signature).unwrap();
+
     // The order of the group, added to the second half: the same number, spelt again.
     let order: [u8; 32] = [
         0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde,
@@ -137,6 +145,7 @@ fn a_signature_has_one_spelling_of_its_number() {
         *byte = u8::try_from(sum & 0xFF).unwrap();
         carry = sum >> 8;
     }
+
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     assert!(key("A").verify(text, &hex).is_err());
 }
@@ -149,6 +158,7 @@ fn documents_of_the_same_content_have_one_digest() {
         digest("{\"b\":{\"x\":100.0,\"y\":null},\"a\":[1.0,2.5,\"\\u00e9\"]}").unwrap(),
         one
     );
+
     assert_ne!(
         digest(r#"{"a": [2.50, 1, "é"], "b": {"y": null, "x": 1e2}}"#).unwrap(),
         one
@@ -157,6 +167,7 @@ fn documents_of_the_same_content_have_one_digest() {
         digest("{}").unwrap().to_string(),
         "44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a"
     );
+
     assert!(digest("[1e400]").is_err(), "beyond all floats");
     assert_eq!(
         Digest::of(b"hello world").to_string(),
@@ -183,6 +194,7 @@ fn no_field_of_a_message_can_look_like_two() {
         }
         .statement()
     };
+
     assert!(message("x", None).is_ok());
     for (kind, key) in [("x\n2.0.0", None), ("x", Some("k\nk")), ("x", Some("-"))] {
         assert_eq!(
@@ -210,6 +222,7 @@ fn documents_that_are_read_alike_have_one_hash() {
     ] {
         assert_eq!(digest(one).unwrap(), digest(other).unwrap(), "{one}");
     }
+
     for none in [r#"{"a":1,"a":2}"#, r#"[{"x":{"a":1,"a":1}}]"#, "1e999"] {
         assert_eq!(
             digest(none).unwrap_err().code,

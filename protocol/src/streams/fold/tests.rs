@@ -11,7 +11,8 @@ use crate::base::time::Timestamp;
 use crate::streams::chunk::{ChunkClaim, ChunkPart, NewChunk};
 use crate::streams::log::StreamLog;
 
-/// The chunks of these outputs: a string is text, an object a part, and `null` the loss of the worker.
+/// The chunks of these outputs: a string is text, an object a part, and `null` the loss of the
+/// worker.
 fn stream(outputs: &[Value]) -> Vec<Chunk> {
     let mut log = StreamLog::default();
     let mut chunks = Vec::new();
@@ -20,6 +21,7 @@ fn stream(outputs: &[Value]) -> Vec<Chunk> {
         resume: false,
         is_last: false,
     };
+
     for output in outputs {
         let mut new = NewChunk::empty();
         match output {
@@ -30,10 +32,12 @@ fn stream(outputs: &[Value]) -> Vec<Chunk> {
                 new.part = Some(ChunkPart::plain(part));
             }
         }
+
         if !new.is_empty() {
             chunks.push(log.append(new.under(claim), Timestamp::default()));
         }
     }
+
     chunks
 }
 
@@ -76,6 +80,7 @@ fn without_losses(outputs: &[Value]) -> Vec<Value> {
             kept.push(output.clone());
         }
     }
+
     kept
 }
 
@@ -135,6 +140,7 @@ fn a_part_is_extended_until_it_is_done() {
         json!({ "type": "tool_call", "id": "c", "arguments": "}", "done": true, "extra": { "p": { "b": 2 } } }),
         json!({ "type": "tool_call", "id": "c" }),
     ]);
+
     let expected = json!([
         { "type": "tool_call", "id": "c", "name": "pay", "arguments": "{}", "done": true, "extra": { "p": { "a": 1, "b": 2 } } },
         { "type": "data", "id": "c", "name": "one", "data": 3 },
@@ -168,6 +174,7 @@ fn the_output_stands_in_for_missing_text() {
         ended(&[json!("streamed")], json!("done")),
         json!([{ "type": "text", "text": "streamed" }])
     );
+
     assert_eq!(
         ended(&[], json!("done")),
         json!([{ "type": "text", "text": "done" }])

@@ -46,6 +46,7 @@ fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
             .into_chunk(None, &crate::limits::Limits::default())
             .unwrap()
     };
+
     let content =
         |chunk: &Chunk| chunk.body.parse::<serde_json::Value>().unwrap()["content"].clone();
     let now = Timestamp::default();
@@ -58,6 +59,7 @@ fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
             .as_str()
             .ends_with(r#""metadata":{},"half":"d83d"}"#)
     );
+
     let mut restored = StreamLog::restore(1, vec![first.clone()]);
     let mut follower = StreamLog::default();
     assert!(follower.append_durable(first));
@@ -66,6 +68,7 @@ fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
         chunks_max: 0,
         bytes_max: 0,
     });
+
     for log in [&mut log, &mut restored, &mut follower] {
         assert_eq!(content(&log.append(piece(r"\ude00b"), now)), "😀b");
         assert_eq!(log.append_rest(now), None);
@@ -73,6 +76,7 @@ fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
         assert_eq!(content(&log.append_rest(now).unwrap()), "\u{FFFD}");
         assert_eq!((log.append_rest(now), log.last_seq()), (None, 4));
     }
+
     restored.truncate(3);
     assert_eq!(content(&restored.append(piece("d"), now)), "\u{FFFD}d");
 }
@@ -141,7 +145,8 @@ fn a_restored_log_goes_on_where_it_was() {
 }
 
 proptest! {
-    /// Whatever is appended, confirmed and trimmed in between: readers of any pace see every seq once, in order.
+    /// Whatever is appended, confirmed and trimmed in between: readers of any pace see every seq
+    /// once, in order.
     #[test]
     fn readers_see_every_seq_once(steps in proptest::collection::vec((0_u8..4, 1_usize..400), 1..200)) {
         let mut log = StreamLog::default();
@@ -178,9 +183,11 @@ fn a_log_that_follows_another_takes_the_next_chunk_only_and_can_go_back_or_ahead
         .collect();
     let mut log = StreamLog::default();
     assert!(!log.append_durable(chunks[1].clone()), "a gap");
+
     for chunk in &chunks[..4] {
         assert!(log.append_durable(chunk.clone()));
     }
+
     assert!(!log.append_durable(chunks[3].clone()), "a repeat");
     log.confirm(2);
     log.truncate(2);
@@ -188,6 +195,7 @@ fn a_log_that_follows_another_takes_the_next_chunk_only_and_can_go_back_or_ahead
         (log.last_seq(), log.durable_seq(), log.seq_of_key("k2")),
         (2, 2, None)
     );
+
     assert!(log.append_durable(chunks[2].clone()));
     assert_eq!(
         log.read(0, u64::MAX, usize::MAX),
@@ -198,6 +206,7 @@ fn a_log_that_follows_another_takes_the_next_chunk_only_and_can_go_back_or_ahead
         Read::Chunks(chunks[..2].iter().collect()),
         "and not after"
     );
+
     assert_eq!(log.read(2, 2, usize::MAX), Read::End);
     log.skip_to(5);
     assert_eq!(log.read(3, 4, usize::MAX), Read::Stored { upto: 4 });
@@ -221,6 +230,7 @@ fn who_joins_says_its_place_by_any_usual_name() {
     ] {
         assert_eq!(read(said), Ok(Some(7)), "{said}");
     }
+
     for nothing in [
         "[]",
         "7",
@@ -231,6 +241,7 @@ fn who_joins_says_its_place_by_any_usual_name() {
     ] {
         assert_eq!(read(nothing), Ok(None), "{nothing}");
     }
+
     for none in ["-1", "1.5", "\"1\"", "[]", "1e3"] {
         assert_eq!(
             read(&format!(r#"{{"after_seq":{none}}}"#)),

@@ -1,4 +1,5 @@
-//! Validates chunks of many streams for one store transaction, with the same result as taking them one by one.
+//! Validates chunks of many streams for one store transaction, with the same result as taking them
+//! one by one.
 
 use std::collections::HashMap;
 
@@ -67,7 +68,8 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Validates a chunk. Records a new chunk's digest, so that a repeat within the batch is a duplicate.
+    /// Validates a chunk. Records a new chunk's digest, so that a repeat within the batch is a
+    /// duplicate.
     ///
     /// # Errors
     /// Those of [`StreamState::take`] and [`TaskFacts::admit`]. Nothing changes.
@@ -84,6 +86,7 @@ impl Batch {
             // Regardless of the task's current status: the first reply may have been lost.
             return Ok(Taken::Duplicate);
         }
+
         let begins = task.admit(put.by, put.direction.sender())?;
         let state = self.streams.entry(stream).or_default();
         let taken = state.take(seq, put.chunk.bytes.len(), is_same, bounds)?;

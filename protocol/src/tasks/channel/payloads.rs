@@ -29,7 +29,8 @@ fn check_seq(seq: u64) -> Result<u64, Refusal> {
 /// A join's replay options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// Whether to replay stored chunks. By default the other side's are replayed to an agent that has received none.
+    /// Whether to replay stored chunks. By default the other side's are replayed to an agent that
+    /// has received none.
     pub replay: Option<bool>,
     /// Replay input only after this seq.
     pub input_after_seq: Option<u64>,
@@ -49,9 +50,11 @@ impl JoinRequest {
             input_after_seq: Option<u64>,
             output_after_seq: Option<u64>,
         }
+
         if !payload.trim_start().starts_with('{') {
             return Ok(Self::default());
         }
+
         let Payload {
             replay,
             input_after_seq,
@@ -107,6 +110,7 @@ impl SentChunk {
                 (bytes, false)
             }
         };
+
         ChannelChunk {
             seq: self.seq,
             bytes,
@@ -127,6 +131,7 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
         seq: u64,
         encoding: Option<String>,
     }
+
     let Push {
         chunk,
         seq,
@@ -138,6 +143,7 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
         Some("base64") => true,
         Some(_) => return Err(misfit("encoding", "must be \"base64\", or absent for text")),
     };
+
     let content = if is_base64 {
         let decoded = STANDARD
             .decode(&chunk.text)
@@ -149,6 +155,7 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
     } else {
         Content::Text(chunk)
     };
+
     let size = match &content {
         Content::Binary(bytes) => bytes.len(),
         Content::Text(piece) => piece.text.len(),
@@ -160,6 +167,7 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
             "bytes, decoded",
         ));
     }
+
     Ok(SentChunk {
         seq: check_seq(seq)?,
         content,
@@ -193,6 +201,7 @@ impl ChannelChunk {
             #[serde(skip_serializing_if = "Option::is_none")]
             encoding: Option<&'static str>,
         }
+
         let encoded;
         let (chunk, encoding) = match std::str::from_utf8(self.whole()) {
             Ok(text) if !self.is_base64 => (text, None),
@@ -201,6 +210,7 @@ impl ChannelChunk {
                 (encoded.as_str(), Some("base64"))
             }
         };
+
         Json::of(&Payload {
             chunk,
             seq: self.seq,
@@ -226,6 +236,7 @@ pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
             "must be a SHA-256 hash, written as 64 lower-case hex digits",
         )
     })?;
+
     Ok(Closing {
         checksum,
         total_size,
@@ -253,6 +264,7 @@ pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal
         )
         .at(&limit!(limits, progress_message_chars_max)));
     }
+
     Ok(Progress {
         percent,
         message: message.map(|message| message.0),

@@ -24,6 +24,7 @@ pub fn task_payload(task: &Task, side: Side) -> Json {
     }
     let mut shown = view(task, side);
     let null = Json::null();
+
     // Only a provider that still has the work to do needs a large input.
     let is_needed = side == Side::Provider && !task.status.is_final();
     if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_needed || task.has_stored_inline_files()

@@ -33,6 +33,7 @@ fn the_first_chunk_fixes_where_a_stream_begins() {
             taken.iter().filter(|taken| **taken).count(),
         )
     };
+
     assert_eq!(begun(&[0, 1, 2]), (0, 3));
     assert_eq!(begun(&[1, 2, 3]), (1, 3));
     assert_eq!(begun(&[1, 0]), (1, 1), "nothing comes before the first");
@@ -54,18 +55,21 @@ fn a_known_seq_is_a_duplicate_or_a_conflict_and_bounds_hold() {
         code(state.take(1, 600, Some(false), BOUNDS)),
         Some(ErrorCode::SeqConflict)
     );
+
     assert_eq!(
         code(state.take(2, 401, None, BOUNDS)),
         Some(ErrorCode::StreamTooLarge)
     );
     assert_eq!(state, before, "what is refused changes nothing");
     assert_eq!(state.take(9, 400, None, BOUNDS), Ok(Taken::New(2)));
+
     // The 49 before it would still fit, the one before those not.
     assert_eq!(
         code(state.take(51, 0, None, BOUNDS)),
         Some(ErrorCode::StreamTooLarge)
     );
     assert_eq!(state.clone().take(50, 0, None, BOUNDS), Ok(Taken::New(3)));
+
     let mut many = StreamState {
         chunks: 50,
         ..StreamState::default()
@@ -74,6 +78,7 @@ fn a_known_seq_is_a_duplicate_or_a_conflict_and_bounds_hold() {
         code(many.take(51, 0, None, BOUNDS)),
         Some(ErrorCode::StreamTooLarge)
     );
+
     let closing = Closing {
         checksum: Checksum::of(b""),
         total_size: 0,
@@ -86,6 +91,7 @@ fn a_known_seq_is_a_duplicate_or_a_conflict_and_bounds_hold() {
         code(closed.take(1, 1, None, BOUNDS)),
         Some(ErrorCode::StreamComplete)
     );
+
     assert_eq!(closed.take(1, 1, Some(true), BOUNDS), Ok(Taken::Duplicate));
     assert_eq!(closed.is_closed_with(&closing), Ok(true));
     let other = Closing {
@@ -114,6 +120,7 @@ fn verify(seqs: &[u64], closing: Closing) -> Result<(), Refusal> {
             )
             .unwrap();
     }
+
     let mut verifier = Verifier::new(&state);
     let mut sorted = seqs.to_vec();
     sorted.sort_unstable();
@@ -132,6 +139,7 @@ fn a_checksum_is_of_all_bytes_in_the_order_of_seqs() {
     assert_eq!(verify(&[3, 1, 2], of("<1><2><3>")), Ok(()));
     assert_eq!(verify(&[0, 1], of("<0><1>")), Ok(()));
     assert_eq!(verify(&[], of("")), Ok(()), "a stream may be empty");
+
     let wrong = verify(&[1], of("<2>")).unwrap_err();
     assert_eq!(wrong.code, ErrorCode::ChecksumMismatch);
     let names: Vec<_> = wrong
@@ -144,6 +152,7 @@ fn a_checksum_is_of_all_bytes_in_the_order_of_seqs() {
         wrong.details[1].1.as_str(),
         format!("\"{}\"", Checksum::of(b"<1>"))
     );
+
     assert_eq!(wrong.details[2].1.as_str(), "3");
     let size = Closing {
         total_size: 4,
@@ -154,6 +163,7 @@ fn a_checksum_is_of_all_bytes_in_the_order_of_seqs() {
         Some(ErrorCode::ChecksumMismatch),
         "the size is part of it"
     );
+
     let missing = verify(&[1, 4, 6], of("")).unwrap_err();
     assert_eq!(missing.code, ErrorCode::MissingChunks);
     assert_eq!(missing.details[0].1.as_str(), "[2,3,5]");
@@ -174,6 +184,7 @@ fn checksums_are_lower_case_hex() {
     );
     assert_eq!(Checksum::parse(&sum.to_string()), Some(sum));
     assert_eq!(Checksum::parse(&format!("sha256:{sum}")), Some(sum));
+
     for wrong in [
         "",
         "sha256:",
@@ -206,6 +217,7 @@ fn a_character_that_was_cut_in_two_counts_once() {
             told += std::str::from_utf8(chunk.whole()).unwrap();
             chunks.push(chunk);
         }
+
         let mut verifier = Verifier::new(&state);
         chunks.iter().for_each(|chunk| verifier.feed(chunk));
         let closing = Closing {
@@ -226,6 +238,7 @@ fn chunks_are_text_or_base64_and_leave_as_they_came() {
         (text.bytes.as_slice(), text.is_base64),
         ("é\0".as_bytes(), false)
     );
+
     assert_eq!(text.payload().as_str(), r#"{"chunk":"é\u0000","seq":0}"#);
     let binary = read(r#"{"chunk":"/wA=","seq":7,"encoding":"base64"}"#).unwrap();
     assert_eq!(binary.bytes, [0xFF, 0]);
@@ -233,10 +246,12 @@ fn chunks_are_text_or_base64_and_leave_as_they_came() {
         binary.payload().as_str(),
         r#"{"chunk":"/wA=","seq":7,"encoding":"base64"}"#
     );
+
     assert_eq!(
         read(r#"{"chunk":"a\ud800b","seq":1}"#).unwrap().bytes,
         "a\u{FFFD}b".as_bytes()
     );
+
     for (json, field) in [
         (r#"{"chunk":"/wA","seq":7,"encoding":"base64"}"#, "chunk"),
         (r#"{"chunk":"a","seq":7,"encoding":"hex"}"#, "encoding"),
@@ -254,6 +269,7 @@ fn chunks_are_text_or_base64_and_leave_as_they_came() {
             "{json}"
         );
     }
+
     let of = |size: usize| format!("{{\"chunk\":\"{}\",\"seq\":1}}", "x".repeat(size));
     assert!(read(&of(256 * 1024)).is_ok());
     assert_eq!(
@@ -275,6 +291,7 @@ fn what_the_provider_says_is_checked() {
         percent(r#"{"percent":99.5,"message":"nearly"}"#),
         Some(99.5)
     );
+
     for wrong in [
         r#"{"percent":-0.1}"#,
         r#"{"percent":100.1}"#,
@@ -284,6 +301,7 @@ fn what_the_provider_says_is_checked() {
     ] {
         assert_eq!(percent(wrong), None, "{wrong}");
     }
+
     assert!(read_error(r#"{"type":"timeout","details":{"n":1}}"#).is_ok());
     assert_eq!(
         code(read_error(r#"{"type":7}"#)),
@@ -300,6 +318,7 @@ fn what_the_provider_says_is_checked() {
         code(at(3, "a").replaces(Some(&at(3, "b")))),
         Some(ErrorCode::SeqConflict)
     );
+
     assert_eq!(
         code(at(3, "a").replaces(Some(&at(4, "a")))),
         Some(ErrorCode::StaleCheckpoint)
@@ -354,6 +373,7 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
             .take(&put(task, direction, by, seq, text), BOUNDS)
             .map_err(|refusal| refusal.code)
     };
+
     assert_eq!(
         take(&mut batch, Direction::Input, 2, 1, "a"),
         Err(ErrorCode::Unauthorized)
@@ -362,6 +382,7 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         take(&mut batch, Direction::Output, 1, 1, "a"),
         Err(ErrorCode::Unauthorized)
     );
+
     assert_eq!(
         take(&mut batch, Direction::Input, 3, 1, "a"),
         Err(ErrorCode::Unauthorized)
@@ -371,6 +392,7 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         take(&mut batch, Direction::Input, 1, 1, "a"),
         Ok(Taken::New(1))
     );
+
     assert!(batch.begun.is_empty(), "input begins nothing");
     assert_eq!(
         take(&mut batch, Direction::Output, 2, 1, "a"),
@@ -380,6 +402,7 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         take(&mut batch, Direction::Output, 2, 2, "b"),
         Ok(Taken::New(2))
     );
+
     assert_eq!(batch.begun.len(), 1);
     assert_eq!(
         take(&mut batch, Direction::Output, 2, 2, "b"),
@@ -389,6 +412,7 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         take(&mut batch, Direction::Output, 2, 2, "c"),
         Err(ErrorCode::SeqConflict)
     );
+
     assert_eq!(batch.grown.len(), 2);
     let mut ended = of(TaskFacts {
         status: TaskStatus::Completed,
@@ -399,6 +423,7 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         take(&mut ended, Direction::Output, 2, 3, "c"),
         Err(ErrorCode::TaskNotActive)
     );
+
     assert_eq!(
         take(&mut ended, Direction::Output, 2, 2, "b"),
         Ok(Taken::Duplicate),
@@ -408,6 +433,7 @@ fn each_side_sends_its_own_direction_while_the_task_is_active() {
         take(&mut ended, Direction::Output, 3, 2, "b"),
         Err(ErrorCode::Unauthorized)
     );
+
     let mut unknown = Batch::default();
     assert_eq!(
         take(&mut unknown, Direction::Input, 1, 1, "a"),

@@ -137,6 +137,7 @@ impl NewEvent {
             &name,
             Some(&result.map_or_else(|| revision.to_string(), |_| "end".into())),
         );
+
         Self {
             name,
             key,
@@ -169,9 +170,11 @@ impl NewEvent {
                     .or_insert(value);
             }
         }
+
         if !query.is_empty() {
             kept.insert(STORED_QUERY.into(), query);
         }
+
         // The sender's own id comes first: a proxy may give each try another `Idempotency-Key`.
         let own_id = DELIVERY_ID_HEADERS
             .into_iter()
@@ -181,12 +184,14 @@ impl NewEvent {
             &name,
             own_id.or(key.as_ref()).map(String::as_str),
         );
+
         let event = Self {
             name,
             key,
             body,
             headers: Some(Json::of(&kept)),
         };
+
         let limit = limit!(limits, task_event_bytes_max);
         if event.bytes() > limit.value {
             return Err(limit.refusal(ErrorCode::PayloadTooLarge));

@@ -10,7 +10,8 @@ use crate::limit;
 use crate::limits::Limits;
 use crate::tasks::record::{Task, TaskStatus};
 
-/// What a batch needs to know of a task's stored events. The store reads it once the task is locked.
+/// What a batch needs to know of a task's stored events. The store reads it once the task is
+/// locked.
 #[derive(Clone, Debug, Default)]
 pub struct Inbox {
     /// The number of the newest event.
@@ -43,7 +44,8 @@ pub struct Delivery {
 }
 
 impl Inbox {
-    /// A repeat is recognised after the task's end too, since its sender may have missed the first answer.
+    /// A repeat is recognised after the task's end too, since its sender may have missed the first
+    /// answer.
     pub fn add(
         &mut self,
         event: &NewEvent,
@@ -56,7 +58,9 @@ impl Inbox {
         if let Some(number) = event.key.and_then(|key| self.by_key.get(&key)) {
             return Ok(Arrival::Repeated(*number));
         }
-        // The retry of a cancelled task must learn that the negotiation or vote it waits for is over.
+
+        // The retry of a cancelled task must learn that the negotiation or vote it waits for is
+        // over.
         let is_for_retry = task.was_stopped_by_failure()
             || event.is_of_deal() && task.status == TaskStatus::Cancelled;
         if task.status.is_final() && !is_for_retry {
@@ -65,10 +69,12 @@ impl Inbox {
                 task.status.as_str(),
             ));
         }
+
         let limit = limit!(limits, events_per_task_max);
         if self.last as usize >= limit.value && !event.is_of_deal() {
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
+
         self.last += 1;
         self.by_key.extend(event.key.map(|key| (key, self.last)));
         self.by_name.insert(event.name.clone(), self.last);

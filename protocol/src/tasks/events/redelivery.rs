@@ -1,4 +1,5 @@
-//! Decides which stored events a retry must not receive, although none of its records has taken them.
+//! Decides which stored events a retry must not receive, although none of its records has taken
+//! them.
 
 use std::collections::{HashMap, HashSet};
 
@@ -26,14 +27,16 @@ pub fn callback_name(record: &StepRecord) -> Option<&str> {
 /// Compares the records of an earlier task with those that its retry starts with.
 struct Comparison<'a> {
     earlier: &'a [StepRecord],
-    /// A reopened record counts as kept. It keeps its idempotency key, so running it again causes no new callback.
+    /// A reopened record counts as kept. It keeps its idempotency key, so running it again causes
+    /// no new callback.
     kept: HashSet<u32>,
     /// By an event's number, the record that took it and that the retry runs again.
     repeated_takers: HashMap<u32, &'a StepRecord>,
 }
 
 impl Comparison<'_> {
-    /// The steps and calls that could have passed the URL on to a service, because they had not ended when it was fetched.
+    /// The steps and calls that could have passed the URL on to a service, because they had not
+    /// ended when it was fetched.
     fn work_with_url(&self, name: &str) -> impl Iterator<Item = &StepRecord> {
         let urls = self
             .earlier
@@ -47,7 +50,8 @@ impl Comparison<'_> {
         })
     }
 
-    /// Whether a callback may report on work that the retry repeats, which will cause a callback of its own.
+    /// Whether a callback may report on work that the retry repeats, which will cause a callback of
+    /// its own.
     fn is_stale(&self, callback: &EventOutline) -> bool {
         let is_repeated = |record: &StepRecord| !self.kept.contains(&record.number);
         let mut work = self.work_with_url(&callback.name);
@@ -56,7 +60,8 @@ impl Comparison<'_> {
             Some(taker) => {
                 work.any(|record| is_repeated(record) && taker.order > Some(record.began))
             }
-            // Nothing shows which step an untaken callback reports on, so it is stale only if all finished ones are repeated.
+            // Nothing shows which step an untaken callback reports on, so it is stale only if all
+            // finished ones are repeated.
             None => {
                 let mut finished = work
                     .filter(|record| record.status == StepStatus::Completed)
@@ -67,7 +72,8 @@ impl Comparison<'_> {
     }
 }
 
-/// The numbers of the events to withhold from a retry that starts with the records `kept` of the task's records `earlier`.
+/// The numbers of the events to withhold from a retry that starts with the records `kept` of the
+/// task's records `earlier`.
 #[must_use]
 pub fn withheld(events: &[EventOutline], earlier: &[StepRecord], kept: &[StepRecord]) -> Vec<u32> {
     let taken: HashSet<u32> = kept.iter().filter_map(|record| record.event).collect();
@@ -81,8 +87,10 @@ pub fn withheld(events: &[EventOutline], earlier: &[StepRecord], kept: &[StepRec
             .filter(|(number, _)| !taken.contains(number))
             .collect(),
     };
+
     let is_needed_again =
         |event: &EventOutline| comparison.repeated_takers.contains_key(&event.number);
+
     // If one event of a name is gone, the others would reach the wrong `receive`.
     let lost = events
         .iter()
@@ -92,6 +100,7 @@ pub fn withheld(events: &[EventOutline], earlier: &[StepRecord], kept: &[StepRec
         is_needed_again(event) && incomplete.contains(event.name.as_str())
             || event.is_callback && comparison.is_stale(event)
     };
+
     let deliverable = events
         .iter()
         .filter(|event| event.has_body && !taken.contains(&event.number));
@@ -105,7 +114,8 @@ pub fn withheld(events: &[EventOutline], earlier: &[StepRecord], kept: &[StepRec
 mod tests {
     use super::*;
 
-    /// Whether a retry that keeps so many of these sequential operations withholds the one callback.
+    /// Whether a retry that keeps so many of these sequential operations withholds the one
+    /// callback.
     fn is_withheld(operations: &[&str], kept: usize) -> bool {
         let record = |(number, name): (u32, &&str)| StepRecord {
             number,
@@ -120,6 +130,7 @@ mod tests {
             event: (*name == "receive").then_some(1),
             ..StepRecord::default()
         };
+
         let records: Vec<StepRecord> = (1..).zip(operations).map(record).collect();
         let callback = EventOutline {
             number: 1,

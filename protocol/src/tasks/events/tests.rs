@@ -49,6 +49,7 @@ fn a_key_counts_once_for_each_name_and_source() {
         sent("paid", Some("")),
         sent("paid", Some("")),
     ];
+
     let arrivals = events.map(|event| {
         inbox
             .add(&event, &task_in(TaskStatus::Pending), &Limits::default())
@@ -91,6 +92,7 @@ fn of_ended_tasks_only_a_failed_one_takes_new_events() {
             .add(&sent("paid", Some(key)), &task_in(status), &limits)
             .map_err(|why| why.code)
     };
+
     assert_eq!(add("a", TaskStatus::Failed), Ok(Arrival::New(1)));
     assert_eq!(add("b", TaskStatus::Completed), Err(ErrorCode::TaskEnded));
     assert_eq!(add("b", TaskStatus::Cancelled), Err(ErrorCode::TaskEnded));
@@ -100,6 +102,7 @@ fn of_ended_tasks_only_a_failed_one_takes_new_events() {
         add("c", TaskStatus::InProgress),
         Err(ErrorCode::LimitReached)
     );
+
     let retry = TaskId::from_bytes([2; 16]);
     inbox.retry = Some(retry);
     assert_eq!(
@@ -191,6 +194,7 @@ fn a_parked_task_wakes_only_for_a_name_that_it_waits_for() {
         }
         .read(&Limits::default())
         .unwrap();
+
         job.apply(&Event::Claim(worker, None), now, 0).unwrap();
         job.apply(&Event::Call(worker, Some(1), act), now, 0)
             .unwrap();
@@ -199,6 +203,7 @@ fn a_parked_task_wakes_only_for_a_name_that_it_waits_for() {
             (job.work.phase, job.work.waits.waiting_for()),
             (Phase::Parked, vec![WaitingFor::Event])
         );
+
         job.take_signal(Signal::Event("paid".into()), now);
         assert_eq!(
             (job.work.phase, job.work.waits.waiting_for()),

@@ -72,6 +72,7 @@ impl TaskEvent {
             Ok(text) => (Some(text), None),
             Err(binary) => (None, Some(STANDARD.encode(binary.as_bytes()))),
         };
+
         let (headers, query) = headers
             .filter(|_| is_shown)
             .map(split_query)
@@ -103,6 +104,7 @@ impl TaskEvent {
             .0
             .into_owned()
             .into_bytes();
+
         Self {
             headers: None,
             query: None,

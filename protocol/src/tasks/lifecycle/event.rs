@@ -47,7 +47,8 @@ pub enum Act {
     Renew(Report),
     /// Resumes the claim on a new connection.
     Hold,
-    /// Sends output on the task's channel. With `resume` it continues the output of earlier attempts.
+    /// Sends output on the task's channel. With `resume` it continues the output of earlier
+    /// attempts.
     Output { resume: bool },
     /// Returns the job to the queue.
     Release {
@@ -84,7 +85,8 @@ pub struct Wait {
     pub steps: Option<Arc<StepWrites>>,
     /// The time that the task needs from now on.
     pub needs_ms: Option<i64>,
-    /// Set if the task is to wake when any one wait has ended: the questions that the worker takes to be open.
+    /// Set if the task is to wake when any one wait has ended: the questions that the worker takes
+    /// to be open.
     pub until_first: Option<Vec<String>>,
     /// With `until_first`: whether a steering message wakes the task.
     pub listens: bool,
@@ -129,11 +131,14 @@ impl Wait {
 pub enum Signal {
     /// Marks the task as cancelled, with this error.
     Cancel(Json),
-    /// Like `Cancel`, because an ancestor has failed. The task still accepts events, since that ancestor's retry continues it.
+    /// Like `Cancel`, because an ancestor has failed. The task still accepts events, since that
+    /// ancestor's retry continues it.
     Orphan(Json),
-    /// Like `Cancel`, but only if the task waits for its end user's answer, and for no other person's.
+    /// Like `Cancel`, but only if the task waits for its end user's answer, and for no other
+    /// person's.
     CancelIfAsking(Json),
-    /// Like `Cancel`, for the turns that a new one follows. A batch does not deliver it to a held instruction.
+    /// Like `Cancel`, for the turns that a new one follows. A batch does not deliver it to a held
+    /// instruction.
     Interrupt(Json),
     /// All older turns have ended, or the cleanup that runs before this one has.
     Begin,
@@ -143,7 +148,8 @@ pub enum Signal {
     Steered,
     /// A descendant sleeps for this many milliseconds.
     NeedsTime(i64),
-    /// A descendant is parked for this many milliseconds, which may be well within its own deadline.
+    /// A descendant is parked for this many milliseconds, which may be well within its own
+    /// deadline.
     DescendantSleeps(i64),
     /// Whether this descendant has open questions.
     DescendantAsks(TaskId, bool),
@@ -253,7 +259,8 @@ pub enum Event {
     },
     /// The provider of a direct task sends its first output.
     Start(AgentId),
-    /// Ends the task regardless of any claim: its client cancels it, or the provider of a direct task finishes it.
+    /// Ends the task regardless of any claim: its client cancels it, or the provider of a direct
+    /// task finishes it.
     End(Ending, Option<AgentId>),
     /// The client assigns the task to another provider.
     Reassign {
@@ -277,7 +284,8 @@ pub enum Event {
     },
     /// A client retries one of the task's children. The retry is one of the same batch's new jobs.
     AddRetriedChild(TaskId),
-    /// An event from outside reaches the task. A batch stores it, and the job gets only a [`Signal::Event`].
+    /// An event from outside reaches the task. A batch stores it, and the job gets only a
+    /// [`Signal::Event`].
     Deliver(Arc<NewEvent>),
     Signal(Signal),
 }
@@ -359,7 +367,8 @@ impl Event {
         }
     }
 
-    /// Whether the event only keeps a claim alive, checks timeouts or is stored beside the task, which usually stays as it is.
+    /// Whether the event only keeps a claim alive, checks timeouts or is stored beside the task,
+    /// which usually stays as it is.
     #[must_use]
     pub fn is_upkeep(&self) -> bool {
         match self {
@@ -434,7 +443,8 @@ pub enum Effect {
     },
     /// The task has ended with open questions of its own.
     QuestionsWithdrawn,
-    /// This question takes no answer any more, although its task stays open until a worker has replayed it.
+    /// This question takes no answer any more, although its task stays open until a worker has
+    /// replayed it.
     QuestionExpired(String),
     /// This agent's claim has ended, and the task waits without a worker.
     Parked(AgentId),

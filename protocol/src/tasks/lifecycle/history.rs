@@ -29,6 +29,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
     let Some(task) = job.task() else {
         return Vec::new();
     };
+
     let mut events = Vec::new();
     if let Some(created) = &job.as_created {
         let at = task.created_at;
@@ -41,6 +42,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
         } else {
             "turn"
         };
+
         let reason = created
             .is_withheld()
             .then_some(held_behind)
@@ -54,6 +56,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             message: None,
             worker_name: None,
         });
+
         if created.status == TaskStatus::Failed {
             events.push(TimelineEvent {
                 name: "task_failed",
@@ -65,6 +68,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             });
         }
     }
+
     let is_start = job.work.policy.is_named && job.work.is_first_attempt();
     for effect in &job.effects {
         let left_behind = if let Effect::Steps(_, writes) = effect {
@@ -88,6 +92,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             Effect::Ended(ending, by) => (ending.timeline_event(), *by),
             _ => continue,
         };
+
         let (reason, message) = match effect {
             Effect::Requeued(_, reason, _, message) => {
                 (Some(reason.as_str().into()), message.as_deref())
@@ -103,6 +108,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             ),
             _ => (None, left_behind.as_deref()),
         };
+
         // PostgreSQL stores no U+0000.
         let message = message.map(|text| cut_middle(text, MESSAGE_CHARS_MAX).replace('\0', " "));
         let claimed = job
@@ -120,6 +126,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             worker_name,
         });
     }
+
     events
 }
 
@@ -140,7 +147,9 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
             let Effect::Ended(ending, by) = effect else {
                 continue;
             };
-            // In a queue only what the worker reports counts, or a client could ruin any reputation with short deadlines.
+
+            // In a queue only what the worker reports counts, or a client could ruin any reputation
+            // with short deadlines.
             let Some(agent) = (if job.is_direct() {
                 Some(task.provider)
             } else {
@@ -148,8 +157,10 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
             }) else {
                 continue;
             };
+
             match ending.status {
-                // An agent's tasks for itself do not count, or it could earn a reputation with its own children.
+                // An agent's tasks for itself do not count, or it could earn a reputation with its
+                // own children.
                 _ if agent == task.client => {}
                 TaskStatus::Completed => outcomes.entry(agent).or_default().completed += 1,
                 TaskStatus::Failed => outcomes.entry(agent).or_default().failed += 1,
@@ -157,6 +168,7 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
             }
         }
     }
+
     outcomes
 }
 
@@ -177,6 +189,7 @@ pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
         job.record()
             .is_some_and(|record| record.terms.audience == QueueAudience::Anybody)
     };
+
     for effect in jobs
         .iter()
         .filter(is_for_anybody)
@@ -196,5 +209,6 @@ pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
             _ => {}
         }
     }
+
     strikes
 }

@@ -1,4 +1,5 @@
-//! A job joins a state with its subject: a task, whose record follows that state, or a group message at `/v1`.
+//! A job joins a state with its subject: a task, whose record follows that state, or a group
+//! message at `/v1`.
 
 mod assignment;
 mod place;
@@ -87,8 +88,8 @@ pub struct Job {
     pub settlement: Option<Entry>,
     /// The payments out of its `up_to`, which precede its settlement.
     pub charges: Vec<Entry>,
-    /// The last seq of the task's stream, if the task has a stream and it was read. A new task with a seq here is
-    /// stored with its stream.
+    /// The last seq of the task's stream, if the task has a stream and it was read. A new task with
+    /// a seq here is stored with its stream.
     pub last_seq: Option<u64>,
     /// In a cluster, the node that owns the stream which is stored with a new task.
     pub stream_owner: Option<SmolStr>,
@@ -189,12 +190,14 @@ impl Job {
         let Some(record) = task.queue.as_deref() else {
             return Self::direct(task);
         };
+
         let is_delayed = record.available_at > task.created_at;
         let first_phase = if is_delayed {
             Phase::Delayed(record.available_at)
         } else {
             Phase::Queued
         };
+
         let mut work = match &mut entry {
             Some(entry) => {
                 entry.work.waits = record.waits.clone();
@@ -210,8 +213,9 @@ impl Job {
                 }
             }
         };
-        // The task has ended but its state has not: its entry is deleted, or it was ended as a direct task while a pool
-        // claimed it.
+
+        // The task has ended but its state has not: its entry is deleted, or it was ended as a
+        // direct task while a pool claimed it.
         if task.status.is_final() && !work.status().is_final() {
             work.phase = Phase::Ended(task.status);
             work.attempt = record.attempt;
@@ -222,6 +226,7 @@ impl Job {
                 task.updated_at,
             ));
         }
+
         let placement = match entry {
             Some(entry) => Placement::Stored(Box::new(entry)),
             None => Placement::Absent {
@@ -229,6 +234,7 @@ impl Job {
                 position: None,
             },
         };
+
         let lane = record.lane(&task.capability);
         let input_bytes = task.input_bytes();
         Self {
@@ -253,6 +259,7 @@ impl Job {
             },
             Phase::Queued,
         );
+
         if task.status != TaskStatus::Pending {
             work.phase = if task.status.is_final() {
                 Phase::Ended(task.status)
@@ -267,6 +274,7 @@ impl Job {
                 task.updated_at,
             ));
         }
+
         let lane = *task.provider.as_bytes();
         let input_bytes = task.input_bytes();
         Self {
@@ -291,6 +299,7 @@ impl Job {
         let Subject::Task(task) = &mut self.subject else {
             return;
         };
+
         let record = task
             .queue
             .insert(QueueRecord::named(task.provider, task.created_at, None));
@@ -304,7 +313,8 @@ impl Job {
         self.is_changed = true;
     }
 
-    /// Gives a new task its place in a conversation. A held one cannot be claimed before [`Signal::Begin`].
+    /// Gives a new task its place in a conversation. A held one cannot be claimed before
+    /// [`Signal::Begin`].
     ///
     /// [`Signal::Begin`]: super::event::Signal::Begin
     pub(crate) fn make_turn(
@@ -319,6 +329,7 @@ impl Job {
         let Some(record) = &mut task.queue else {
             return;
         };
+
         record.links = Links {
             conversation: Some(conversation),
             previous,
@@ -327,7 +338,8 @@ impl Job {
         self.hold_if(is_held);
     }
 
-    /// Makes a new task wait for [`Signal::Begin`] if `is_held`, and notes its record as the submitted one.
+    /// Makes a new task wait for [`Signal::Begin`] if `is_held`, and notes its record as the
+    /// submitted one.
     pub fn hold_if(&mut self, is_held: bool) {
         let Subject::Task(task) = &mut self.subject else {
             return;
@@ -335,12 +347,14 @@ impl Job {
         let Some(record) = &mut task.queue else {
             return;
         };
+
         if is_held && !task.status.is_final() {
             record.waits.is_withheld = true;
             record.waits.paused_at = Some(task.created_at);
             self.work.waits = record.waits.clone();
             self.work.phase = Phase::Held(record.available_at);
         }
+
         self.as_created = Some(Arc::new(Task::clone(task)));
     }
 
@@ -356,6 +370,7 @@ impl Job {
         let Event::Call(worker, attempt, act) = event else {
             return None;
         };
+
         self.turn_of()?;
         let mut wait = match act {
             Act::Wait(wait) if wait.questions.is_empty() => wait.clone(),
@@ -365,6 +380,7 @@ impl Job {
         let Act::Renew(report) = &mut wait.act else {
             return None;
         };
+
         report.input_needed.take().filter(|is_needed| *is_needed)?;
         if !self.work.waits.is_asking() {
             wait.questions.push(Question::input(
@@ -372,6 +388,7 @@ impl Job {
                 report.message.clone(),
             ));
         }
+
         Some(Event::Call(*worker, *attempt, Act::Wait(wait)))
     }
 
@@ -433,7 +450,8 @@ impl Job {
                         "a task with children cannot be reassigned",
                     ));
                 }
-                // Setting the same totals wakes the stopped tasks, and withdraws a question that they may no longer need.
+                // Setting the same totals wakes the stopped tasks, and withdraws a question that
+                // they may no longer need.
                 Event::Signal(Signal::Refunded(owner))
                     if *owner == position::owner_of(task)
                         && task.paid_limit().is_some()
@@ -449,8 +467,10 @@ impl Job {
                 _ => {}
             }
         }
+
         let holding = |work: &Work| work.held().map(|claim| (claim.socket, claim.hold));
         let before = holding(&self.work);
+
         // Jitter differs per job, or jobs that fail together would retry together.
         let (effects, answer) = self.work.after(event, now, chance ^ self.id.as_bytes()[15]);
         self.has_moved |= before != holding(&self.work);
@@ -463,10 +483,12 @@ impl Job {
                     .is_some_and(|at| record.restored_at != Some(at))
                 || !record.links.has_children && !self.work.children.is_empty()
         };
+
         if !effects.is_empty() || self.record().is_some_and(is_outdated) {
             self.update_task(&effects, now);
             self.update_record(&effects);
         }
+
         self.effects.extend(effects);
         answer
     }
@@ -480,6 +502,7 @@ impl Job {
         let Subject::Task(task) = &mut self.subject else {
             return;
         };
+
         self.is_changed = true;
         task.updated_at = now.max(task.updated_at.plus_ms(1));
         for effect in effects {
@@ -536,6 +559,7 @@ impl Job {
         let Some(record) = &mut task.queue else {
             return;
         };
+
         record.attempt = self.work.attempt;
         record.tries = self.work.tries_used();
         record.restored_at = self.work.restored_at.or(record.restored_at);
@@ -544,6 +568,7 @@ impl Job {
         if let Some(sender) = &self.work.steered_by {
             record.steering_limits = Some(sender.limits());
         }
+
         record.links.has_children |= !self.work.children.is_empty();
         worker_names::note_effects(record, effects);
         for effect in effects {
@@ -561,6 +586,7 @@ impl Job {
                         QueueAudience::Provider(*provider),
                     );
                     record.handoff = record.handoff.filter(|_| audience == record.terms.audience);
+
                     // An agent keeps its own step records.
                     if audience != record.terms.audience && record.workers.first() != Some(provider)
                     {
@@ -570,6 +596,7 @@ impl Job {
                         record.continues_in_part.clear();
                         record.replaces.clear();
                     }
+
                     record.terms.policy = self.work.policy;
                     record.workers.clear();
                 }
@@ -595,6 +622,7 @@ impl Job {
         if let Some(used) = self.work.tries.iter().find(|used| used.attempt == attempt) {
             return Some(used.reason).filter(|reason| *reason != Reason::Failed);
         }
+
         let is_newest = attempt == self.work.attempt;
         match self.work.status() {
             TaskStatus::Cancelled => Some(Reason::Cancelled),

@@ -1,5 +1,5 @@
-//! The state machine of a job. Timeouts apply first, as of when they fell due, so the result does not depend on
-//! when the job is next read.
+//! The state machine of a job. Timeouts apply first, as of when they fell due, so the result does
+//! not depend on when the job is next read.
 
 mod budget;
 mod continuing;
@@ -53,10 +53,12 @@ impl Work {
             effects: Vec::new(),
             held_before: before,
         };
+
         // A timeout could end the job, which a signal must not.
         if !matches!(event, Event::Signal(_)) {
             step.apply_timeouts();
         }
+
         let answer = step.apply(event);
         step.update_pause();
         (step.effects, answer)
@@ -79,6 +81,7 @@ impl Step<'_> {
         if self.claim_waits() {
             self.apply_lease_timeout();
         }
+
         self.apply_wait_timeouts();
         if !self.work.status().is_final() && self.work.deadline_at().is_some_and(|at| at <= now) {
             self.revoke(Reason::Deadline);
@@ -87,6 +90,7 @@ impl Step<'_> {
             }
             self.give_up(DEADLINE_EXCEEDED, "the deadline has passed", None);
         }
+
         self.apply_lease_timeout();
         match self.work.phase {
             Phase::Delayed(until) if until <= now => {
@@ -112,12 +116,14 @@ impl Step<'_> {
                 status.as_str(),
             ))
         };
+
         match (event, self.work.held()) {
             (Event::Accept, _) if matches!(self.work.phase, Phase::InReview(_)) => {
                 self.settle(status)
             }
             (Event::Accept, _) if status != TaskStatus::Completed => return not_active(),
-            // A retry after a lost response. Without an attempt, a named provider is answered as for any task.
+            // A retry after a lost response. Without an attempt, a named provider is answered as
+            // for any task.
             (Event::Call(worker, attempt, Act::Complete(_)), _)
                 if status == TaskStatus::Completed
                     && (attempt.is_some() || !self.work.policy.is_named)
@@ -240,6 +246,7 @@ impl Step<'_> {
             (Event::Answer, Some(claim)) if self.work.input_needed => self.take_input(claim),
             _ => {}
         }
+
         Ok(())
     }
 
@@ -265,6 +272,7 @@ impl Step<'_> {
             ..claim
         };
         self.work.claim = Some(claim);
+
         let quiet_until = claim.silent_since().plus_ms(self.work.policy.quiet_ms);
         if !self.work.waits_for_input() && quiet_until <= self.now {
             self.lose(Reason::Silent, self.now);
@@ -287,6 +295,7 @@ impl Step<'_> {
             hold,
             self.now,
         ));
+
         self.work.refusal = None;
         self.work.version = None;
         self.work.waits.is_resumed = false;
@@ -338,9 +347,10 @@ impl Step<'_> {
                 TaskStatus::Pending.as_str(),
             ));
         }
+
         self.refuse_unclaimed_work()?;
-        // Without a socket, a late process is indistinguishable from its successor. Always assuming the late one would
-        // never exhaust the tries.
+        // Without a socket, a late process is indistinguishable from its successor. Always assuming
+        // the late one would never exhaust the tries.
         let is_late = |lost: Claim| {
             worker
                 .socket
@@ -348,12 +358,14 @@ impl Step<'_> {
                     lost.socket == Some(socket.id)
                 })
         };
+
         if claim.is_some_and(is_late) {
             return Ok(());
         }
         if worker.socket.is_some() && self.work.excludes(worker, self.now) {
             return Err(claim_lost(attempt));
         }
+
         // A job that a worker pool has claimed before keeps a lease.
         let lease_ms = policy.lease_ms.or((attempt > 0).then_some(policy.quiet_ms));
         self.claim(
@@ -374,6 +386,7 @@ impl Step<'_> {
         if self.work.policy.is_named && attempt.is_none() && self.work.phase != Phase::Claimed {
             self.claim_implicitly(worker, act)?;
         }
+
         let mut claim = Claim {
             heard_at: self.now,
             ..self.own_claim(worker, attempt)?
@@ -389,6 +402,7 @@ impl Step<'_> {
                 self.effects.push(Effect::Claimed(claim.agent));
             }
         }
+
         let is_loose = matches!(claim.hold, Hold::Grace(_))
             || was_lost && matches!(claim.hold, Hold::Socket(_));
         match (worker.socket, claim.hold) {
@@ -402,6 +416,7 @@ impl Step<'_> {
             (None, _) if is_loose => claim.hold = self.hold_of(worker, None),
             _ => {}
         }
+
         self.work.claim = Some(claim);
         self.act(claim, act);
         Ok(())
@@ -419,6 +434,7 @@ impl Step<'_> {
             attempt,
             &Act::Renew(Report::default()),
         )?;
+
         self.work.children.push(child);
         if delay_ms > 0 {
             self.make_time(delay_ms);
@@ -451,8 +467,8 @@ impl Step<'_> {
             Act::Release { delay_ms, message } => {
                 self.work.claim = None;
                 self.exclude(claim, now.plus_ms(delay_ms.unwrap_or(EXCLUDED_MS)));
-                // Delay the task, because whatever blocks one process of a named provider blocks its other processes
-                // too.
+                // Delay the task, because whatever blocks one process of a named provider blocks
+                // its other processes too.
                 let at = now.plus_ms(delay_ms.filter(|_| is_named).unwrap_or(0));
                 self.requeue(claim, Reason::Released, at, message.clone());
             }
@@ -499,10 +515,12 @@ impl Step<'_> {
         let Some(claim) = self.work.held() else {
             return;
         };
+
         self.revoke(reason);
         if self.claim_waits() {
             return self.park_without_worker(claim);
         }
+
         let is_first = self
             .work
             .tries
@@ -518,11 +536,13 @@ impl Step<'_> {
                 )
             }
         };
+
         self.note_try(claim, reason, &what, at);
         // Without sockets the processes of a provider cannot be told apart.
         if !self.work.policy.is_named || claim.socket.is_some() {
             self.exclude(claim, at.plus_ms(EXCLUDED_MS));
         }
+
         self.try_again(
             claim,
             reason,
@@ -571,6 +591,7 @@ impl Step<'_> {
             }
             None => what.to_owned(),
         };
+
         // A client that allows one try says that the work must not run twice, whoever is to blame.
         let may_be_excused = reason == Reason::Lease && self.work.policy.tries_max > 1;
         let lost_with = if may_be_excused {
@@ -578,6 +599,7 @@ impl Step<'_> {
         } else {
             0
         };
+
         self.work.tries.push(FailedAttempt {
             attempt: self.work.attempt,
             agent_id: claim.agent,
@@ -623,6 +645,7 @@ impl Step<'_> {
                 self.work.tries.last().map(|used| used.message.clone()),
             );
         }
+
         self.give_up(
             TRIES_EXHAUSTED,
             "the task has used all of its tries",

@@ -1,4 +1,5 @@
-//! Reads a timeline as the periods that a task spent queued, with a worker or waiting. The console and traces show them.
+//! Reads a timeline as the periods that a task spent queued, with a worker or waiting. The console
+//! and traces show them.
 
 use serde::Serialize;
 
@@ -85,6 +86,7 @@ impl Period {
             "parked" => "parked the task",
             other => other,
         };
+
         let reason = self
             .reason
             .iter()
@@ -116,6 +118,7 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
                     .as_deref()
                     .is_some_and(|reason| reason.contains("input"))
         };
+
         let next = match event {
             "created" | "woken" | "reassigned" => begin(PeriodKind::Queued, entry.reason.clone()),
             "requeued" => begin(PeriodKind::Queued, Some("retry".into())),
@@ -147,6 +150,7 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
             }
             _ => continue,
         };
+
         // The parked period covers the same wait, so drop the question's own period.
         periods.pop_if(|question| event == "parked" && is_asking(question));
         for period in periods
@@ -164,9 +168,11 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
                 period.message.clone_from(&entry.message);
             }
         }
+
         current = periods.len();
         periods.extend(next);
     }
+
     periods
 }
 
@@ -195,6 +201,7 @@ mod tests {
                 period.explanation()
             )
         };
+
         assert_eq!(
             periods(&timeline).iter().map(line).collect::<Vec<_>>(),
             [

@@ -14,6 +14,7 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
     let Some(links) = job.record().map(|record| &record.links) else {
         return Vec::new();
     };
+
     // The root gets the questions themselves; the others only stop their deadlines.
     let to_ancestors = |for_root: Signal| {
         let between = links.ancestors.iter().skip(1);
@@ -30,12 +31,14 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
             .chain(between)
             .collect()
     };
+
     let renamed = |answer: &Answer, question| {
         Box::new(Answer {
             question,
             ..answer.clone()
         })
     };
+
     match effect {
         Effect::Asked(questions, expires_at) => to_ancestors(Signal::Ask(
             questions
@@ -109,6 +112,7 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
                     signal(Ending::cancelled(Some("its parent has ended")).document),
                 )
             };
+
             let has_completed = ending.status == TaskStatus::Completed;
             let orphans = job.work.children.iter().filter(|_| !has_completed);
             let refunded_to = job.task().filter(|task| task.is_refunded()).map(owner_of);

@@ -20,7 +20,8 @@ pub enum Phase {
     Delayed(Timestamp),
     Queued,
     Claimed,
-    /// A turn or a cleanup that waits for those before it. Once they have ended, it is delayed until this time.
+    /// A turn or a cleanup that waits for those before it. Once they have ended, it is delayed
+    /// until this time.
     Held(Timestamp),
     /// The task waits without a worker: for answers, children or a time.
     Parked,
@@ -57,7 +58,8 @@ pub struct Claim {
     /// When a node served again after a time in which the worker could not be heard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_at: Option<Timestamp>,
-    /// The worker's load: known from the start for a lease, and for a socket once the socket is lost.
+    /// The worker's load: known from the start for a lease, and for a socket once the socket is
+    /// lost.
     #[serde(default)]
     pub load: Load,
 }
@@ -143,7 +145,8 @@ pub struct Work {
     /// The client's messages that answered no question, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steering: Vec<MessageId>,
-    /// The terms of the newest steering message's sender, for the turn that untaken messages become.
+    /// The terms of the newest steering message's sender, for the turn that untaken messages
+    /// become.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steered_by: Option<Box<SenderTerms>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
@@ -152,7 +155,8 @@ pub struct Work {
     /// The version that the newest claim's worker has declared.
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: Option<u32>,
-    /// How many of the task's operations had completed when an attempt last ended; `None` if it had no records.
+    /// How many of the task's operations had completed when an attempt last ended; `None` if it had
+    /// no records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub completed_steps: Option<u32>,
     /// The tag whose values take turns in the job's lane.
@@ -161,7 +165,8 @@ pub struct Work {
     /// When the store was last restored while this job was open.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_at: Option<Timestamp>,
-    /// New attempts get numbers above this one. A restore skips the numbers that workers may still hold.
+    /// New attempts get numbers above this one. A restore skips the numbers that workers may still
+    /// hold.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) attempt_floor: u32,
 }
@@ -226,7 +231,8 @@ impl Work {
         }
     }
 
-    /// Starts the claim's timeouts anew from when a node served again, if its worker was not heard since.
+    /// Starts the claim's timeouts anew from when a node served again, if its worker was not heard
+    /// since.
     pub fn resume(&mut self, Serving { since, grace_ms }: Serving) {
         let Some(mut claim) = self.held() else { return };
         match claim.hold {
@@ -239,7 +245,8 @@ impl Work {
         self.claim = Some(claim);
     }
 
-    /// Whether an event may end the active claim without a result. The job must then know its records.
+    /// Whether an event may end the active claim without a result. The job must then know its
+    /// records.
     #[must_use]
     pub fn may_end_attempt(&self, event: &Event, now: Timestamp) -> bool {
         let may_end = match event {
@@ -253,6 +260,7 @@ impl Work {
             | Event::Restored { .. } => true,
             _ => false,
         };
+
         // A batch can mark a task as cancelled before it ticks it.
         may_end
             || self.held().is_some()
@@ -265,7 +273,8 @@ impl Work {
         self.tries.iter().filter(|used| used.lost_with == 0).count() as u32
     }
 
-    /// If this job was lost together with others: how many such jobs, itself included, may share a worker.
+    /// If this job was lost together with others: how many such jobs, itself included, may share a
+    /// worker.
     #[must_use]
     pub fn suspect_limit(&self) -> Option<u32> {
         let losses = self.tries.iter().filter(|used| used.lost_with > 0);
@@ -282,6 +291,7 @@ impl Work {
             Phase::Queued | Phase::Limited(_) | Phase::Claimed => self.lease_expires_at(),
             Phase::Held(_) | Phase::Parked => self.waits.wakes_at(),
         };
+
         let budget_at = self.waits.budget.due_at();
         let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
         [

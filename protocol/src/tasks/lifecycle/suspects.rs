@@ -1,8 +1,9 @@
 //! Finds the job that kills its workers, at no cost to the jobs beside it.
 //!
-//! A job that was lost together with others is a *suspect*. A loss uses a try only if no other job could have caused it. Suspects
-//! that were lost together go to workers in groups of a quarter of their number, and so one by one if they were fewer
-//! than eight. One by one in every case would make the 100 tasks of a worker that was merely killed wait for each other.
+//! A job that was lost together with others is a *suspect*. A loss uses a try only if no other job
+//! could have caused it. Suspects that were lost together go to workers in groups of a quarter of
+//! their number, and so one by one if they were fewer than eight. One by one in every case would
+//! make the 100 tasks of a worker that was merely killed wait for each other.
 
 use serde::{Deserialize, Serialize};
 
@@ -68,8 +69,9 @@ impl Load {
         }
     }
 
-    /// How many other jobs could have killed the worker, for a job with this limit. A suspect is excused only by other
-    /// suspects, and by fewer each time, so that the guilty one does run out of tries.
+    /// How many other jobs could have killed the worker, for a job with this limit. A suspect is
+    /// excused only by other suspects, and by fewer each time, so that the guilty one does run out
+    /// of tries.
     #[must_use]
     pub fn others(self, limit: Option<u32>) -> u32 {
         limit

@@ -43,6 +43,7 @@ fn event() -> impl Strategy<Value = Event> {
             retry_in_ms
         }),
     ];
+
     prop_oneof![
         20 => worker().prop_map(|worker| Event::Claim(worker, None)),
         40 => (worker(), of(1..5_u32), act).prop_map(|(worker, attempt, act)| Event::Call(worker, attempt, act)),
@@ -72,6 +73,7 @@ fn waiting_event() -> impl Strategy<Value = Event> {
             } else {
                 Act::Renew(Report::default())
             };
+
             let ask = |(id, has_default): (String, bool)| Question {
                 default: has_default.then(Json::null),
                 ..Question::input(id, None)
@@ -84,6 +86,7 @@ fn waiting_event() -> impl Strategy<Value = Event> {
                 ..Wait::new(act)
             }
         });
+
     let answer = ("[a-f]", any::<bool>()).prop_map(|(question, value)| AnswersRequest {
         is_forwarded: false,
         answers: vec![Answer {
@@ -232,6 +235,7 @@ fn lease_grace_and_silence_count_from_when_a_node_serves_again() {
         until: at(10_000),
         load: Load::default(),
     };
+
     let mut in_grace = claimed_by(ON_SOCKET);
     in_grace.after(&closed, at(0), 0).1.unwrap();
     let check = Event::Confirm(Socket { holder: 1, id: 7 }, at(0));
@@ -268,6 +272,7 @@ fn a_repeated_restore_event_keeps_the_new_claim_and_another_restore_does_not() {
     for event in [restored(5), Event::Claim(ON_SOCKET, None), restored(5)] {
         work.after(&event, at(10), 0).1.unwrap();
     }
+
     assert_eq!(
         (work.phase, work.attempt, work.tries_used()),
         (Phase::Claimed, 6_002, 0)

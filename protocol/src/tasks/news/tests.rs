@@ -46,6 +46,7 @@ fn each_end_is_told_to_whom_it_concerns() {
             .map(|who| names(who, task, Change::Ended, by))
             .collect::<Vec<_>>()
     };
+
     assert_eq!(
         told(&done, Some(agent(2))),
         [vec!["task.completed"], vec![], vec!["task.completed"]]
@@ -56,6 +57,7 @@ fn each_end_is_told_to_whom_it_concerns() {
         [vec![], vec!["task.cancelled"], vec!["task.cancelled"]],
         "the client did it itself"
     );
+
     assert_eq!(
         told(&withdrawn, None)[0],
         ["task.cancelled"],
@@ -69,6 +71,7 @@ fn each_end_is_told_to_whom_it_concerns() {
         names(provider, &hired, Change::Ended, None),
         ["task.cancelled", "hiring.cancelled"]
     );
+
     assert_eq!(
         names(owner, &hired, Change::Ended, None),
         ["hiring.cancelled"]
@@ -79,6 +82,7 @@ fn each_end_is_told_to_whom_it_concerns() {
         names(provider, &pending, Change::Given(at(0)), None),
         ["task.created"]
     );
+
     let alone = Task {
         provider: agent(1),
         ..task(1, TaskStatus::Cancelled)
@@ -231,9 +235,11 @@ fn what_is_remembered_is_bounded_and_nothing_is_new_twice() {
             change: Change::Given(at(1)),
         }
     };
+
     for n in 0..5_000 {
         heard.note(notice(n), at(100_000 + i64::from(n)));
     }
+
     assert!(heard.notices_to_bytes().len() <= KEPT_MAX * NOTICE_BYTES);
     for n in 0..5_000 {
         assert!(!heard.is_news(notice(n), at(100_000 + i64::from(n))), "{n}");
@@ -255,6 +261,7 @@ fn events_name_their_notice() {
         of("task.created", shown(&task)),
         Some(Change::Given(task.updated_at))
     );
+
     assert_eq!(
         of("task.submitted", shown(&task)),
         Some(Change::Given(task.created_at))
@@ -264,6 +271,7 @@ fn events_name_their_notice() {
         Some(Change::Taken(task.updated_at)),
         "another has it"
     );
+
     let withdrawn = Task {
         status: TaskStatus::Cancelled,
         ..task.clone()
@@ -274,6 +282,7 @@ fn events_name_their_notice() {
         of("hiring.created", hiring.clone()),
         Some(Change::Given(task.created_at))
     );
+
     assert_eq!(of("hiring.failed", hiring), Some(Change::Ended));
     assert_eq!(of("new_message", shown(&task)), None);
     assert_eq!(of("task.created", serde_json::Value::Null), None);

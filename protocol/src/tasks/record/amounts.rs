@@ -117,6 +117,7 @@ impl Amounts {
                 .all(|letter| letter.is_alphanumeric() || "_-.:/".contains(letter));
             is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count())
         };
+
         let message = if self.0.len() > METERS_MAX {
             format!("must have at most {METERS_MAX} meters (measured quantities, such as cost)")
         } else if !self
@@ -178,6 +179,7 @@ mod tests {
             read(text).unwrap(),
             "a 1840, b 0.012, c 0.000013, d 0.3, e 0, f 20"
         );
+
         for text in [
             r#"{"a":-1}"#,
             r#"{"a":null}"#,

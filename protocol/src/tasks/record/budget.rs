@@ -161,6 +161,7 @@ impl Budget {
                  `cost` to a budget that limits only `tokens`",
             ));
         }
+
         Ok(self
             .total(waits)
             .iter()
@@ -191,6 +192,7 @@ impl Budget {
         } else {
             Respondent::Owner
         };
+
         let prompt = format!("This has reached its budget ({total}). Go on?");
         // For a page that words the question itself.
         let extra = Some(Json::of(
@@ -251,6 +253,7 @@ mod tests {
                 .to
                 .unwrap()
         });
+
         assert_eq!(
             asked,
             [Respondent::Client, Respondent::Client, Respondent::Owner]
@@ -270,6 +273,7 @@ mod tests {
         assert!(
             changed(r#"{"budget":{"images":5}}"#).is_err() && changed(r#"{"budget":{}}"#).is_err()
         );
+
         let changed = Some((changed(r#"{"budget":{"cost":5}}"#).unwrap(), 2));
         let waits = BudgetWaits {
             grants: 3,

@@ -69,6 +69,7 @@ impl Ending {
                 ..self
             });
         }
+
         check_document(
             &self.document,
             "output",

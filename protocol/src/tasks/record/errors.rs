@@ -28,6 +28,7 @@ pub fn cause_of(error: &Json) -> Json {
     struct Details {
         last_error: Json,
     }
+
     error
         .parse()
         .map_or_else(|_| error.clone(), |Error { details }| details.last_error)

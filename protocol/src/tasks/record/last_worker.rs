@@ -4,12 +4,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::ids::AgentId;
 
-/// A worker process. Names are compared only within one agent, so nobody can attract another agent's work.
+/// A worker process. Names are compared only within one agent, so nobody can attract another
+/// agent's work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastWorker {
     pub agent: AgentId,
     pub name: String,
-    /// The attempt that the worker claimed, or 0 if the worker ran an earlier task that this one follows.
+    /// The attempt that the worker claimed, or 0 if the worker ran an earlier task that this one
+    /// follows.
     pub attempt: u32,
     /// How long the work waits for this worker while it is connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,9 +1,11 @@
-//! The task record and its value types. This is the bottom layer of the task code, so it imports none of the others.
+//! The task record and its value types. This is the bottom layer of the task code, so it imports
+//! none of the others.
 //!
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates one, and [`TaskView`] is what clients see.
 //! * [`terms`], [`policy`], [`links`] and [`waits`] are the parts that only a queued task has.
-//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`] and [`progress`] are the other values in the record.
+//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`] and
+//!   [`progress`] are the other values in the record.
 
 pub mod amounts;
 pub mod budget;

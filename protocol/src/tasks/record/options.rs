@@ -35,6 +35,7 @@ impl QueueRecord {
             review_ms,
             ..
         } = *request;
+
         let is_named = request.provider_agent_id.is_some();
         let priority = match request.priority.as_ref().map(word).as_deref() {
             Some("urgent") => Priority::Urgent,
@@ -49,6 +50,7 @@ impl QueueRecord {
                 ));
             }
         };
+
         let numbers = [
             delay_ms,
             deadline_ms,
@@ -57,6 +59,7 @@ impl QueueRecord {
             quiet_ms,
             review_ms,
         ];
+
         let budget = Budget::requested(request)?;
         let charges = request.up_to.map(|_| Charges::default());
         let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
@@ -69,6 +72,7 @@ impl QueueRecord {
         {
             return Ok(None);
         }
+
         let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
         let deadline_ms = within("deadline_ms", deadline_ms, 1..=DEADLINE_MS_MAX)?;
         let usual = Policy::default();
@@ -87,6 +91,7 @@ impl QueueRecord {
                 deadline: deadline_ms.is_some(),
             }),
         };
+
         let (audience, agents, min_reputation) = match request.provider_agent_id {
             Some(provider) => (QueueAudience::Provider(provider), None, None),
             None => (
@@ -98,6 +103,7 @@ impl QueueRecord {
         if min_reputation.is_some_and(|least| !(0.0..=5.0).contains(&least)) {
             return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
+
         let mut record = Self::new(
             Terms {
                 audience,
@@ -109,6 +115,7 @@ impl QueueRecord {
             },
             now.plus_ms(delay_ms),
         );
+
         record.agreement = request.agreement_id;
         record.charges = charges;
         record.wakes_parent = wakes_parent;
@@ -145,6 +152,7 @@ impl Budget {
                 .then_some(None)
                 .ok_or_else(|| misfit("budget", "is missing"));
         };
+
         amounts.check_budget("budget")?;
         if amounts.is_empty() || amounts.iter().any(|(_, micros)| micros == 0) {
             return Err(misfit(
@@ -152,6 +160,7 @@ impl Budget {
                 "must contain amounts above 0, such as {\"cost\": \"0.50\"}",
             ));
         }
+
         if amounts
             .get(PAID)
             .is_some_and(|max| request.price.or(request.up_to).unwrap_or_default().micros() > max)
@@ -164,6 +173,7 @@ impl Budget {
                 ),
             ));
         }
+
         if let Some(most) = &user_max {
             most.check_budget("user_budget_max")?;
             if if_spent != IfSpent::Ask {
@@ -172,6 +182,7 @@ impl Budget {
                     "is allowed only when `if_spent` is \"ask\"",
                 ));
             }
+
             if amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
                 return Err(misfit(
                     "user_budget_max",
@@ -179,6 +190,7 @@ impl Budget {
                 ));
             }
         }
+
         Ok(Some(Self {
             amounts,
             if_spent,
@@ -215,6 +227,7 @@ pub(crate) fn within(
     if value.is_none_or(|number| range.contains(&number)) {
         return Ok(value);
     }
+
     Err(misfit(
         field,
         format!(

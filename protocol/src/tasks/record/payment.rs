@@ -55,6 +55,7 @@ impl Payment {
         let Some(price) = price else {
             return Ok(Self::default());
         };
+
         if let Some(max) = price_max.filter(|max| price > *max) {
             let refusal = Refusal::field(
                 ErrorCode::InvalidAmount,
@@ -63,6 +64,7 @@ impl Payment {
             );
             return Err(refusal.with("max", &max).with("price", &price));
         }
+
         // A zero price needs no hold.
         let is_held = is_held && price > Amount::ZERO;
         let fee = i128::from(price.micros()) * i128::from(fee_bps) / BPS;
@@ -71,6 +73,7 @@ impl Payment {
             .and_then(Amount::from_micros)
             .unwrap_or(price)
             .min(price);
+
         let escrow = if is_held { Escrow::Held } else { Escrow::None };
         Ok(Self {
             price: Some(price),

@@ -51,21 +51,24 @@ impl Policy {
         self.given.unwrap_or_default()
     }
 
-    /// Older nodes did not note what the client had set, so whatever differs from a default counts as set.
+    /// Older nodes did not note what the client had set, so whatever differs from a default counts
+    /// as set.
     pub(crate) fn infer_given(&mut self, created_at: Timestamp) {
         let tries = self.tries_max != Self::default().tries_max;
         let deadline = self.deadline_at != Some(created_at.plus_ms(DEADLINE_MS_DEFAULT));
         self.given.get_or_insert(Given { tries, deadline });
     }
 
-    /// Whether the client sees claim changes. Which process of a named provider holds a task is hidden by default.
+    /// Whether the client sees claim changes. Which process of a named provider holds a task is
+    /// hidden by default.
     #[must_use]
     pub const fn shows_claims(&self) -> bool {
         !self.is_named || self.lease_ms.is_some()
     }
 }
 
-/// Which parts of the policy the client has set. The others give way to a task that makes progress or sleeps long.
+/// Which parts of the policy the client has set. The others give way to a task that makes progress
+/// or sleeps long.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Given {

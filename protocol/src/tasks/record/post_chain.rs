@@ -1,7 +1,7 @@
 //! Bounds the turns that follow from a task with a budget by posting to each other.
 //!
-//! A posted turn is not limited by its poster's budget, because it must be able to deliver a result that has used all of it.
-//! Without a bound, a handler that posts to itself could spend any amount.
+//! A posted turn is not limited by its poster's budget, because it must be able to deliver a result
+//! that has used all of it. Without a bound, a handler that posts to itself could spend any amount.
 
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,8 @@ impl PostChain {
         self.length >= FREE_POSTS
     }
 
-    /// The chain for a further turn. `used` is what all turns of the chain have used with their descendants.
+    /// The chain for a further turn. `used` is what all turns of the chain have used with their
+    /// descendants.
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long()
             && self
@@ -60,6 +61,7 @@ impl PostChain {
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));
         }
+
         Ok(Self {
             length: self.length.saturating_add(1),
             ..self

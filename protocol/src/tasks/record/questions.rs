@@ -185,6 +185,7 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
     if questions.len() > limit.value {
         return Err(limit.passed_by(ErrorCode::InvalidPayload, "questions", "items"));
     }
+
     let mut ids = HashSet::new();
     for (place, question) in questions.iter_mut().enumerate() {
         let invalid = |field, message: &str| Err(invalid_item("questions", place, field, message));
@@ -196,15 +197,18 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
         if !(1..=ID_CHARS_MAX).contains(&question.id.chars().count()) {
             return invalid("id", &format!("must have 1 to {ID_CHARS_MAX} characters"));
         }
+
         if !ids.insert(question.id.clone()) {
             return invalid("id", "must be unique within the task");
         }
+
         if question.kind == QuestionKind::Tool && question.call.is_none() {
             return invalid(
                 "call",
                 "is missing. Set the `call` field to the id of the tool call that the client should run",
             );
         }
+
         if question
             .default
             .as_ref()
@@ -213,6 +217,7 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
             return invalid("default", "must be true or false for an approval");
         }
     }
+
     Ok(())
 }
 
@@ -314,6 +319,7 @@ impl AnswersRequest {
                 message,
             ));
         }
+
         let limit = limit!(limits, task_document_bytes_max);
         let mut questions = HashSet::new();
         for (place, answer) in self.answers.iter_mut().enumerate() {
@@ -324,6 +330,7 @@ impl AnswersRequest {
             if answer.value.is_some() == answer.error.is_some() {
                 return invalid("value", "specify exactly one of `value` and `error`");
             }
+
             if !questions.insert(answer.question.clone()) {
                 return invalid(
                     "question",
@@ -331,6 +338,7 @@ impl AnswersRequest {
                  id",
                 );
             }
+
             if answer
                 .extra
                 .as_ref()
@@ -338,12 +346,14 @@ impl AnswersRequest {
             {
                 return invalid("extra", "must be an object");
             }
+
             check_document(
                 &Json::of(&answer.part(AnsweredBy::Client)),
                 "answers",
                 limit,
             )?;
         }
+
         self.options
             .iter()
             .try_for_each(|options| check_document(options, "options", limit))

@@ -155,6 +155,7 @@ impl TaskRequest {
                 "is missing",
             ));
         }
+
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;
         if self.up_to.is_some() && (self.price.is_some() || self.review_ms.is_some()) {
@@ -162,9 +163,11 @@ impl TaskRequest {
                 paid by usage, so it has no fixed price and no review period";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "up_to", message));
         }
+
         if let Some(input) = &self.input {
             check_document(input, "input", limit!(limits, task_document_bytes_max))?;
         }
+
         if let Some(metadata) = &self.metadata {
             check_document(
                 metadata,
@@ -172,6 +175,7 @@ impl TaskRequest {
                 limit!(limits, task_metadata_bytes_max),
             )?;
         }
+
         if let Some(name) = &self.external_client {
             crate::agents::account::check_name(name, limits)
                 .map_err(|refusal| refusal.named("external_client"))?;

@@ -23,7 +23,9 @@ impl QueueRecord {
             .policy
             .deadline_at
             .map(|at| now.plus_ms(at.ms_since(created_at)));
-        // Every field is listed, so that the author of a new one has to decide whether it belongs to the work or to one run of it.
+
+        // Every field is listed, so that the author of a new one has to decide whether it belongs
+        // to the work or to one run of it.
         Box::new(Self {
             terms,
             links: Links {
@@ -69,7 +71,8 @@ impl QueueRecord {
         })
     }
 
-    /// Makes this the record of a task that continues `old`. `has_from` says that the caller chose the retry point.
+    /// Makes this the record of a task that continues `old`. `has_from` says that the caller chose
+    /// the retry point.
     pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_from: bool) {
         let earlier = old.queue.as_deref();
         self.retry_of = Some(old.id);
@@ -84,6 +87,7 @@ impl QueueRecord {
         self.waits.answering_messages = earlier
             .map(|record| record.waits.answering_messages.clone())
             .unwrap_or_default();
+
         let (whole, partly) = match (has_from, keeps_records) {
             (true, false) => (0, 0),
             (true, true) => (0, 1 + old.predecessors().count()),
@@ -91,6 +95,7 @@ impl QueueRecord {
                 (1 + record.continues.len(), record.continues_in_part.len())
             }),
         };
+
         let mut all = [old.id]
             .into_iter()
             .chain(old.earlier_tasks())
@@ -100,8 +105,8 @@ impl QueueRecord {
         self.replaces = all.collect();
     }
 
-    /// What `old` has paid counts for its retry too, so the retry also keeps the money that was granted to it. A continued
-    /// child that asks for another limit gets that one.
+    /// What `old` has paid counts for its retry too, so the retry also keeps the money that was
+    /// granted to it. A continued child that asks for another limit gets that one.
     fn keep_paid_limit(&mut self, old: &Task) {
         let Some((budget, limit)) = self.terms.budget.as_ref().zip(old.paid_limit()) else {
             return;
@@ -109,6 +114,7 @@ impl QueueRecord {
         if old.budget().and_then(|(old, _)| old.amounts.get(PAID)) != budget.amounts.get(PAID) {
             return;
         }
+
         let totals = budget
             .amounts
             .iter()

@@ -6,7 +6,8 @@ use super::tags::Tags;
 use super::terms::SenderTerms;
 
 impl SenderTerms {
-    /// These terms without the claims, which must not stay in a record when its conversation is deleted.
+    /// These terms without the claims, which must not stay in a record when its conversation is
+    /// deleted.
     #[must_use]
     pub fn limits(&self) -> Box<Self> {
         Box::new(Self {
@@ -15,17 +16,21 @@ impl SenderTerms {
         })
     }
 
-    /// Applies these terms to a turn that was derived from another. The turn keeps the limits that they do not replace.
+    /// Applies these terms to a turn that was derived from another. The turn keeps the limits that
+    /// they do not replace.
     pub fn apply_to(&self, turn: &mut Task) {
-        // Without a recorded source, the claims show whose the options are, so the source is recorded before they change.
+        // Without a recorded source, the claims show whose the options are, so the source is
+        // recorded before they change.
         let options_by = if turn.has_end_users_options() {
             Respondent::Client
         } else {
             Respondent::Owner
         };
+
         if let Some(tags) = &self.tags {
             turn.set_tags(turn.backend_tags(), tags);
         }
+
         turn.claims.clone_from(&self.claims);
         if let Some(record) = &mut turn.queue {
             record.set_options_source(Some(options_by), record.has_forwarded_options);
@@ -35,7 +40,8 @@ impl SenderTerms {
 }
 
 impl Task {
-    /// The tags that do not come from an end user's token, and so pass to a turn that another token derives from this one.
+    /// The tags that do not come from an end user's token, and so pass to a turn that another token
+    /// derives from this one.
     #[must_use]
     pub fn backend_tags(&self) -> Tags {
         let record = self.queue.as_deref();
@@ -58,7 +64,8 @@ impl Task {
         }
     }
 
-    /// Gives a regenerated turn the tags and the budget of the turn that it replaces, where it has none of its own.
+    /// Gives a regenerated turn the tags and the budget of the turn that it replaces, where it has
+    /// none of its own.
     pub fn keep_limits_of(&mut self, replaced: &Self, is_by_end_user: bool) {
         let own = std::mem::take(&mut self.tags);
         if is_by_end_user {
@@ -66,6 +73,7 @@ impl Task {
         } else {
             self.tags = replaced.backend_tags().with(&own);
         }
+
         if let Some(record) = self
             .queue
             .as_mut()

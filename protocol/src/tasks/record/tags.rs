@@ -39,7 +39,8 @@ impl<'de> Deserialize<'de> for Tags {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut tags = Self::default();
         for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
-            // Also `null`, as from a variable that was not set: a task would escape its rules, and a filter match all.
+            // Also `null`, as from a variable that was not set: a task would escape its rules, and
+            // a filter match all.
             let text = text_of(&value)
                 .ok_or_else(|| D::Error::custom("expected each value to be a string"))?;
             tags.0.insert(name, text);
@@ -133,6 +134,7 @@ fn listed_value(text: &str) -> Option<&str> {
             return inside;
         }
     }
+
     let is_separator = |letter: char| letter.is_whitespace() || matches!(letter, ';' | '&');
     let has_further_tag = text
         .split_once('=')
@@ -152,10 +154,12 @@ impl Tags {
                 "must be comma-separated name=value pairs, or a JSON object of strings",
             )
         };
+
         let text = without_mark(text).trim();
         if text.starts_with('{') {
             return serde_json::from_str(text).map_err(|_| misfit());
         }
+
         let mut pairs: Vec<(&str, String)> = Vec::new();
         for piece in text.trim_end_matches(',').split(',') {
             match (piece.split_once('='), pairs.last_mut()) {
@@ -165,6 +169,7 @@ impl Tags {
                 (None, None) => return Err(misfit()),
             }
         }
+
         let mut tags = Self::default();
         for (name, value) in &pairs {
             let message = "is ambiguous, because it is unclear where a tag's value ends. Separate \
@@ -172,6 +177,7 @@ impl Tags {
             let value = listed_value(value.trim()).ok_or_else(|| invalid(field, message))?;
             tags.0.insert(name.trim().to_owned(), value.to_owned());
         }
+
         if tags.0.len() < pairs.len() {
             Err(invalid(field, "must not contain the same tag name twice"))
         } else {
@@ -208,6 +214,7 @@ impl Tags {
                  its `conversation_id` field",
             ));
         }
+
         if self
             .iter()
             .filter(|(name, _)| !IMPLIED.contains(name))
@@ -221,6 +228,7 @@ impl Tags {
                 ),
             ));
         }
+
         self.iter()
             .try_for_each(|(name, value)| check_name(name, field).and(check_value(value, field)))
     }
@@ -286,6 +294,7 @@ mod tests {
         ] {
             assert_eq!(Json::of(&tags(text)).as_str(), json);
         }
+
         for text in [
             "acme",
             "org=a,org=b",
@@ -310,6 +319,7 @@ mod tests {
         };
         assert!(many(8).check("tags").is_ok() && many(9).check("tags").is_err());
         assert!(many(8).with(&tags("user=ada")).check_wanted("tags").is_ok());
+
         for text in [
             "user=ada",
             "capability=a",

@@ -43,7 +43,8 @@ pub struct Task {
     pub provider: AgentId,
     pub capability: String,
     pub input: Json,
-    /// Whether `input` is left out here: it is over [`REPEATED_INPUT_BYTES_MAX`], or this copy is sent to nobody.
+    /// Whether `input` is left out here: it is over [`REPEATED_INPUT_BYTES_MAX`], or this copy is
+    /// sent to nobody.
     pub input_omitted: bool,
     /// Set on completion.
     pub output: Option<Json>,
@@ -84,8 +85,9 @@ impl Task {
         }
     }
 
-    /// Whether this copy of the record may replace `known`. The store increases `updated_at` with every change
-    /// regardless of node clocks, and a final state always wins, however it was written.
+    /// Whether this copy of the record may replace `known`. The store increases `updated_at` with
+    /// every change regardless of node clocks, and a final state always wins, however it was
+    /// written.
     #[must_use]
     pub fn supersedes(&self, known: &Self) -> bool {
         self.status.is_final() || !known.status.is_final() && self.updated_at >= known.updated_at
@@ -166,7 +168,8 @@ impl Task {
         self.queue.as_ref()?.schedule.as_deref()
     }
 
-    /// Whether an end user has set the task's options, and so may read and replace them. Only their tasks have claims.
+    /// Whether an end user has set the task's options, and so may read and replace them. Only their
+    /// tasks have claims.
     #[must_use]
     pub fn has_end_users_options(&self) -> bool {
         let by = self.queue.as_ref().and_then(|record| record.options_by);
@@ -247,7 +250,8 @@ impl Task {
             .copied()
     }
 
-    /// All tasks that this retry follows, also across a retry that started anew. Their steering messages are its own.
+    /// All tasks that this retry follows, also across a retry that started anew. Their steering
+    /// messages are its own.
     pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
         self.predecessors().chain(
             self.queue
@@ -264,7 +268,8 @@ impl Task {
             .is_some_and(|record| record.retry_of.is_some())
     }
 
-    /// Whether it has failed, or was cancelled only because a task above it failed. A retry is then expected to continue it.
+    /// Whether it has failed, or was cancelled only because a task above it failed. A retry is then
+    /// expected to continue it.
     #[must_use]
     pub fn was_stopped_by_failure(&self) -> bool {
         let is_orphaned = self
@@ -362,7 +367,8 @@ impl Task {
             .is_some_and(|record| record.has_cleanups)
     }
 
-    /// Whether the task's own client may work on it. This is true of the tasks that are created for a worker.
+    /// Whether the task's own client may work on it. This is true of the tasks that are created for
+    /// a worker.
     #[must_use]
     pub fn admits_own_client(&self) -> bool {
         self.parent().is_some() || self.trigger().is_some() || self.cleanup().is_some()
@@ -391,5 +397,6 @@ impl Task {
     }
 }
 
-/// The provider of an unclaimed task. It has a row in the agents table, so that older nodes can read such tasks.
+/// The provider of an unclaimed task. It has a row in the agents table, so that older nodes can
+/// read such tasks.
 pub const NOBODY: AgentId = AgentId::from_bytes([0; 16]);

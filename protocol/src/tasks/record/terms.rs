@@ -329,6 +329,7 @@ impl QueueRecord {
             given: Some(Given::default()),
             ..Policy::default()
         };
+
         let audience = QueueAudience::Provider(provider);
         let priority = Priority::Normal;
         Self::new(

@@ -21,6 +21,7 @@ fn final_states_are_final_and_begun_work_stays_where_it_is() {
         }
         assert!(Pending.after(action).is_ok());
     }
+
     assert_eq!(Pending.after(Emit), Ok(InProgress));
     assert!(InProgress.after(Reassign).is_err());
     assert_eq!(InProgress.after(Fail), Ok(Failed));
@@ -40,6 +41,7 @@ fn a_final_state_stands_whatever_the_clocks_show() {
     let pending = task(TaskStatus::Pending, 30_000);
     let begun = task(TaskStatus::InProgress, 30_001);
     assert!(begun.supersedes(&pending) && !pending.supersedes(&begun));
+
     for status in [
         TaskStatus::Completed,
         TaskStatus::Failed,

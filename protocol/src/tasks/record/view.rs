@@ -176,6 +176,7 @@ impl Task {
             progress,
             queue,
         } = self;
+
         let queue = queue.as_deref();
         TaskView {
             id: *id,

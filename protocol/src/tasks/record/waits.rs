@@ -226,6 +226,7 @@ impl Waits {
         let Some(place) = questions.iter().position(is_used) else {
             return Ok(());
         };
+
         Err(invalid_item(
             "questions",
             place,
@@ -307,6 +308,7 @@ impl Waits {
                 (Some(_), _) => {}
             }
         }
+
         Ok(())
     }
 }

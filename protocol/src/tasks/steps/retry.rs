@@ -46,6 +46,7 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
     let Some(step) = records.iter().find(|record| record.name == START) else {
         return Ok(true);
     };
+
     Err(refused(format!(
         "is ambiguous: '{START}' can mean the beginning of the task, but a step is named '{START}' too. \
          Use {} to retry from that step, or 0 to run all steps again",
@@ -112,8 +113,10 @@ fn chosen_fate(record: &StepRecord, first: &StepRecord, ancestors: &HashSet<u32>
     if ancestors.contains(&record.number) {
         return Some(Fate::Reopened);
     }
+
     let is_later = record.cleanup || first.order.is_some_and(|order| record.began >= order);
-    // A step without a result may have had its effect all the same, and so keeps its idempotency key.
+    // A step without a result may have had its effect all the same, and so keeps its idempotency
+    // key.
     let is_repeated = record.status == StepStatus::Completed || record.kind != StepKind::Step;
     (record.number == first.number || is_later).then_some(if is_repeated {
         Fate::Dropped
@@ -151,15 +154,19 @@ impl RetryRequest {
         let handled = handled_calls(records);
         let mut dropped = Vec::new();
         let mut reopened = Vec::new();
-        // What these contain stays as it is. By number: whether a replay can no longer enter the record.
+
+        // What these contain stays as it is. By number: whether a replay can no longer enter the
+        // record.
         let mut kept: HashMap<u32, bool> = HashMap::new();
+
         // The reopened races, and the unfinished operations inside them.
         let mut undecided: HashSet<u32> = HashSet::new();
         for record in records {
             let is_final = record.parent.and_then(|parent| kept.get(&parent).copied());
             let fate = match record.parent {
                 Some(parent) if dropped.binary_search(&parent).is_ok() => Fate::Dropped,
-                // The race runs again, so a child that had lost it continues instead of repeating its steps.
+                // The race runs again, so a child that had lost it continues instead of repeating
+                // its steps.
                 Some(parent)
                     if undecided.contains(&parent)
                         && record.kind == StepKind::Call
@@ -167,7 +174,8 @@ impl RetryRequest {
                 {
                     Fate::Reopened
                 }
-                // A step that was cancelled or has failed may run again. What it waited for has ended with the task.
+                // A step that was cancelled or has failed may run again. What it waited for has
+                // ended with the task.
                 _ if is_final == Some(false) && record.status == StepStatus::Waiting => {
                     usual_fate(record, status)
                 }
@@ -177,6 +185,7 @@ impl RetryRequest {
                     .or_else(|| handled.contains(&record.number).then_some(Fate::Kept))
                     .unwrap_or_else(|| usual_fate(record, status)),
             };
+
             let is_in_race = record.kind == StepKind::Race
                 || record
                     .parent
@@ -187,6 +196,7 @@ impl RetryRequest {
             {
                 undecided.insert(record.number);
             }
+
             match fate {
                 Fate::Kept => {
                     _ = kept.insert(
@@ -198,6 +208,7 @@ impl RetryRequest {
                 Fate::Dropped => dropped.push(record.number),
             }
         }
+
         let count = records.len() - dropped.len();
         Ok((count > 0).then_some(Inheritance {
             from: task,

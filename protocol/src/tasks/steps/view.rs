@@ -74,12 +74,14 @@ impl StepView {
             None if task_ended_at.is_none() => record.status,
             _ => StepStatus::Withdrawn,
         };
+
         let started_at = Timestamp::from_unix_ms(record.started_ms);
         let own_end = record.ended_ms.map(Timestamp::from_unix_ms);
         let ended_at = own_end
             .or(ended.and_then(|ended| ended.at))
             .or(task_ended_at)
             .unwrap_or(now);
+
         Self {
             number: record.number,
             kind: record.kind,

@@ -41,6 +41,7 @@ fn allowances<'a>(rules: &'a [Rule]) -> Vec<Metered<'a>> {
         bound: Some(need.bound),
         ..AllowanceState::default()
     };
+
     needs
         .map(|need| Metered {
             state: state(&need),
@@ -77,6 +78,7 @@ fn a_rate_stops_steps_only_when_it_is_overdrawn_and_a_budget_when_it_is_reached(
                 Verdict::Counted { is_spent: true }
             )
         };
+
         assert_eq!(
             [spend(), spend(), spend()],
             [false, is_spent_at_limit, true],
@@ -90,6 +92,7 @@ fn a_rate_stops_steps_only_when_it_is_overdrawn_and_a_budget_when_it_is_reached(
                 assert!(!then.contains("fail") && matches!(verdict, Verdict::Wait(UNTIL_HELD_MS)))
             }
         }
+
         assert!(matches!(
             send(all, "b", "{}", true, 60_000),
             Verdict::Counted { is_spent: false }
@@ -110,6 +113,7 @@ fn a_request_that_waits_for_one_rule_takes_no_room_in_another() {
         send(all, "a", both, true, 0),
         Verdict::Counted { .. }
     ));
+
     assert!(matches!(
         send(all, "b", both, true, 0),
         Verdict::Wait(WAIT_MS_MAX)
@@ -118,6 +122,7 @@ fn a_request_that_waits_for_one_rule_takes_no_room_in_another() {
         send(all, "c", r#"{"requests":1}"#, true, 2_000),
         Verdict::Counted { .. }
     ));
+
     assert!(matches!(
         send(all, "d", r#"{"requests":2}"#, true, 9_000),
         Verdict::Refused(_)

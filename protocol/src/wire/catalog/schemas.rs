@@ -76,8 +76,8 @@ pub(super) const NEGOTIATION_STARTED: EventEntry = pushed(
     "Another agent has begun a negotiation with this one.",
     SESSION,
 );
-/// A vote's schema is part of a team's, which is part of a join's reply. They are macros, because `concat!` takes no
-/// constants.
+/// A vote's schema is part of a team's, which is part of a join's reply. They are macros, because
+/// `concat!` takes no constants.
 macro_rules! vote {
     () => {
         r#"{"type":"object","required":["vote_id","question","options","opened_by","opened_at","closes_at","ballots"],"properties":{"vote_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"options":{"type":"array","items":{"type":"string"}},"opened_by":{"type":"string","format":"uuid"},"opened_at":{"type":"string","format":"date-time"},"closes_at":{"type":"string","format":"date-time"},"ballots":{"type":"integer","description":"Ballots cast."}}}"#

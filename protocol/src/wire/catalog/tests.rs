@@ -10,12 +10,14 @@ fn every_schema_is_json() {
         let schemas = events
             .flat_map(|event| [Some(event.payload), event.reply])
             .flatten();
+
         for schema in schemas.chain([topic.join, topic.joined]) {
             assert!(
                 serde_json::from_str::<serde_json::Value>(schema).is_ok(),
                 "{schema}"
             );
         }
+
         assert!(
             topic.inbound.iter().all(|event| event.reply.is_some()),
             "{}",
@@ -55,6 +57,7 @@ fn every_event_has_an_entry() {
         .filter_map(|(_, rest)| rest.split('"').next())
         .collect();
     assert!(named.len() > 10);
+
     for name in named {
         let found = TOPICS.iter().any(|topic| {
             topic
@@ -84,6 +87,7 @@ fn the_table_of_topics_is_the_catalogs() {
         "## Topics and their sockets",
     );
     assert_eq!(rows.len(), TOPICS.len());
+
     for topic in TOPICS {
         let fixed = topic.pattern.split('{').next().unwrap();
         let name = if fixed.len() < topic.pattern.len() {
@@ -91,6 +95,7 @@ fn the_table_of_topics_is_the_catalogs() {
         } else {
             format!("`{fixed}`")
         };
+
         let mounts: Vec<String> = topic
             .mounts
             .iter()

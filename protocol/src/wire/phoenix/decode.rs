@@ -1,4 +1,5 @@
-//! Decodes client messages: V1, V2 text and V2 binary. An invalid one closes its connection with 1011.
+//! Decodes client messages: V1, V2 text and V2 binary. An invalid one closes its connection
+//! with 1011.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -29,6 +30,7 @@ pub fn text<'a>(
     if crate::base::json::deeper_than(text.as_bytes(), limits.json_depth_max) {
         return Err(Undecodable("the message is nested too deeply"));
     }
+
     let inbound = match version {
         Version::V1 => v1(text),
         Version::V2 => v2(text),
@@ -58,10 +60,12 @@ struct V1Message<'a> {
 fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
     let refuse =
         || Undecodable("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
+
     // A derived deserializer would accept an array positionally.
     if !text.trim_start().starts_with('{') {
         return Err(refuse());
     }
+
     let message: V1Message<'_> = serde_json::from_str(text).map_err(|_| refuse())?;
     Ok(Inbound {
         join_ref: message.join_ref.map_or(Ref::NULL, Ref::from_raw),
@@ -99,8 +103,10 @@ impl<'de: 'a, 'a> Deserialize<'de> for V2Message<'a> {
                 let topic: Name<'de> = fields.next_element()?.ok_or_else(|| missing(2))?;
                 let event: Name<'de> = fields.next_element()?.ok_or_else(|| missing(3))?;
                 let payload: &RawValue = fields.next_element()?.ok_or_else(|| missing(4))?;
+
                 // Phoenix ignores what follows.
                 while fields.next_element::<IgnoredAny>()?.is_some() {}
+
                 Ok(V2Message(Inbound {
                     join_ref: Ref::from_raw(join_ref),
                     reference: Ref::from_raw(reference),
@@ -149,8 +155,9 @@ impl<'de: 'a, 'a> Deserialize<'de> for Name<'a> {
 /// The only kind byte that clients send.
 const KIND_PUSH: u8 = 0;
 
-/// Decodes a binary message: `00 | lengths of join_ref, ref, topic, event | the four | data`. V1 has no such form:
-/// there it is text that some clients send as bytes, and Phoenix reads it as such.
+/// Decodes a binary message: `00 | lengths of join_ref, ref, topic, event | the four | data`. V1
+/// has no such form: there it is text that some clients send as bytes, and Phoenix reads it as
+/// such.
 ///
 /// # Errors
 /// Another kind; lengths that exceed the message; names that are not UTF-8; a reference over its
@@ -166,6 +173,7 @@ pub fn binary<'a>(
             .map_err(|_| Undecodable("V1 messages must be JSON"))
             .and_then(|json| text(version, json, limits));
     }
+
     let [
         KIND_PUSH,
         join_ref_len,
@@ -179,6 +187,7 @@ pub fn binary<'a>(
             "a binary message from a client must be a Phoenix push",
         ));
     };
+
     let mut rest = rest;
     let mut name = |len: u8| {
         let (head, tail) = rest
@@ -189,6 +198,7 @@ pub fn binary<'a>(
             Undecodable("the topic, event or ref of a binary message is not valid UTF-8")
         })
     };
+
     let join_ref = name(*join_ref_len)?;
     let reference = name(*ref_len)?;
     let topic = name(*topic_len)?;
@@ -196,6 +206,7 @@ pub fn binary<'a>(
     if join_ref.len() > limits.ref_bytes_max || reference.len() > limits.ref_bytes_max {
         return Err(REF_TOO_LONG);
     }
+
     Ok(Inbound {
         // An empty field is the empty string, not null.
         join_ref: Ref::from_text(join_ref),
@@ -225,6 +236,7 @@ mod tests {
             (inbound.join_ref.as_json(), inbound.reference.as_json()),
             ("\"6\"", "9")
         );
+
         assert_eq!(inbound.topic.as_deref(), Some("room:é"));
         let Payload::Json(payload) = inbound.payload else {
             panic!("binary")
@@ -256,6 +268,7 @@ mod tests {
             (inbound.reference.as_json(), inbound.join_ref.as_json()),
             ("\"1\"", "\"2\"")
         );
+
         for missing in ["topic", "event", "payload", "ref"] {
             let whole = r#"{"topic":"a","event":"b","payload":{},"ref":"1"}"#;
             let cut = whole.replace(&format!("\"{missing}\""), "\"other\"");
@@ -277,6 +290,7 @@ mod tests {
         ] {
             assert!(decode(Version::V2, bad).is_err(), "{bad}");
         }
+
         for bad in [
             "",
             "[]",
@@ -285,6 +299,7 @@ mod tests {
         ] {
             assert!(decode(Version::V1, bad).is_err(), "{bad}");
         }
+
         let deep = format!(r#"["1","2","t","e",{}{}]"#, "[".repeat(64), "]".repeat(64));
         assert_eq!(
             decode(Version::V2, &deep).unwrap_err(),
@@ -315,6 +330,7 @@ mod tests {
             &[0x65, 0x66, 0x67],
         ]
         .concat();
+
         let inbound = binary(Version::V2, &bytes, &limits).unwrap();
         assert_eq!(
             (inbound.join_ref.as_json(), inbound.reference.as_json()),
@@ -324,6 +340,7 @@ mod tests {
             (inbound.topic.as_deref(), inbound.event.as_deref()),
             (Some("room:b"), Some("bin"))
         );
+
         assert!(matches!(inbound.payload, Payload::Binary(b"efg")));
         for end in 0..bytes.len() - 3 {
             assert!(
@@ -331,6 +348,7 @@ mod tests {
                 "{end}"
             );
         }
+
         assert!(binary(Version::V1, &bytes, &limits).is_err());
         for kind in 1..=255 {
             let mut other = bytes.clone();
@@ -380,6 +398,7 @@ mod tests {
             )
             .map(drop)
         };
+
         // The default bound is the longest ref that the binary form has room for.
         assert_eq!(push(Limits::default().ref_bytes_max, &[b'r'; 255]), Ok(()));
         assert_eq!(push(16, &[b'r'; 16]), Ok(()));

@@ -1,5 +1,5 @@
-//! Encodes server messages. The bytes depend only on the serializer version, so a broadcast is encoded once, and
-//! pushes, which differ only in `join_ref`, share their tail.
+//! Encodes server messages. The bytes depend only on the serializer version, so a broadcast is
+//! encoded once, and pushes, which differ only in `join_ref`, share their tail.
 
 use super::message::Ref;
 use super::{Version, event};
@@ -67,7 +67,8 @@ pub fn broadcast(out: &mut Vec<u8>, version: Version, topic: &str, event: &str, 
     push(out, version, &Ref::NULL, topic, event, payload);
 }
 
-/// `phx_error` or `phx_close` of one join: `ref` repeats `join_ref`, so that a client with a newer join ignores it.
+/// `phx_error` or `phx_close` of one join: `ref` repeats `join_ref`, so that a client with a newer
+/// join ignores it.
 pub fn end(
     out: &mut Vec<u8>,
     version: Version,
@@ -142,11 +143,13 @@ pub mod binary {
         for name in names {
             lengths.push(u8::try_from(name.len()).map_err(|_| NameTooLong)?);
         }
+
         out.push(kind);
         out.extend_from_slice(&lengths);
         for name in names {
             out.extend_from_slice(name.as_bytes());
         }
+
         out.extend_from_slice(data);
         Ok(())
     }
@@ -210,6 +213,7 @@ mod tests {
             written(|out| reply(out, v2, (&six, &nine), Some("room:a"), Status::Ok, b"{}")),
             r#"["6","9","room:a","phx_reply",{"status":"ok","response":{}}]"#
         );
+
         assert_eq!(
             written(|out| push(out, v2, &six, "room:a", "joined", br#"{"a":1}"#)),
             r#"["6",null,"room:a","joined",{"a":1}]"#
@@ -218,6 +222,7 @@ mod tests {
             written(|out| broadcast(out, v2, "room:a", "shout", br#"{"m":1}"#)),
             r#"[null,null,"room:a","shout",{"m":1}]"#
         );
+
         assert_eq!(
             written(|out| end(out, v2, &six, "room:a", event::CLOSE, b"{}")),
             r#"["6","6","room:a","phx_close",{}]"#
@@ -251,6 +256,7 @@ mod tests {
             out,
             [&[0, 2, 6, 7][..], b"12room:bbinpush", &[0, 1]].concat()
         );
+
         out.clear();
         binary::broadcast(&mut out, "room:b", "binshout", b"efg").unwrap();
         assert_eq!(out, [&[2, 6, 8][..], b"room:bbinshoutefg"].concat());
@@ -263,6 +269,7 @@ mod tests {
             b"efg\xff",
         )
         .unwrap();
+
         assert_eq!(
             out,
             [&[1, 2, 3, 6, 2][..], b"12123room:bokefg\xff"].concat()

@@ -12,6 +12,7 @@ pub fn version(vsn: Option<&str>) -> Option<Version> {
     let Some(vsn) = vsn else {
         return Some(Version::V1);
     };
+
     let mut parts = vsn.split('.');
     let major = parts.next()?;
     let minor = parts.next()?;
@@ -22,6 +23,7 @@ pub fn version(vsn: Option<&str>) -> Option<Version> {
     if parts.next().is_some() || !is_number(patch) || minor != "0" {
         return None;
     }
+
     match major {
         "1" => Some(Version::V1),
         "2" => Some(Version::V2),
@@ -56,7 +58,8 @@ pub struct Refused;
 /// Reads the values of `Sec-WebSocket-Protocol`.
 ///
 /// # Errors
-/// [`Refused`] when protocols are offered but neither `phoenix` nor a token, or the token does not decode.
+/// [`Refused`] when protocols are offered but neither `phoenix` nor a token, or the token does not
+/// decode.
 pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprotocol, Refused> {
     let mut offered = false;
     let mut answer = false;
@@ -73,9 +76,11 @@ pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprot
             answer = true;
         }
     }
+
     if offered && !answer && tokens.is_empty() {
         return Err(Refused);
     }
+
     // Phoenix takes a token only when there is exactly one.
     let token = match tokens.as_slice() {
         [token] => {
@@ -96,8 +101,8 @@ pub enum OriginPolicy {
     Only(Vec<OriginPattern>),
 }
 
-/// `https://example.com`, `//another.com:888`, `//*.other.com`: a missing scheme or port matches any; `*.` matches the
-/// domain itself and everything below.
+/// `https://example.com`, `//another.com:888`, `//*.other.com`: a missing scheme or port matches
+/// any; `*.` matches the domain itself and everything below.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OriginPattern {
     scheme: Option<String>,
@@ -121,6 +126,7 @@ impl OriginPattern {
             None if scheme.is_empty() => None,
             _ => return Err(invalid()),
         };
+
         let (host, port) = split_authority(authority).ok_or_else(invalid)?;
         let (with_subdomains, host) = match host.strip_prefix("*.") {
             Some(domain) => (true, domain),
@@ -129,6 +135,7 @@ impl OriginPattern {
         if host.is_empty() || host.contains('*') {
             return Err(invalid());
         }
+
         Ok(Self {
             scheme,
             host: host.to_ascii_lowercase(),
@@ -156,6 +163,7 @@ impl OriginPolicy {
         let (Self::Only(patterns), Some(origin)) = (self, origin) else {
             return true;
         };
+
         let origin = origin.to_ascii_lowercase();
         let Some((scheme, authority)) = origin.split_once("://") else {
             return false;
@@ -163,6 +171,7 @@ impl OriginPolicy {
         let Some((host, port)) = split_authority(authority) else {
             return false;
         };
+
         let port = port.or(match scheme {
             "http" | "ws" => Some(80),
             "https" | "wss" => Some(443),
@@ -226,6 +235,7 @@ mod tests {
             read("phoenix,base64url.bearer.phx.bXkgdG9rZW4gYWI"),
             ok(Some("my token ab"), true)
         );
+
         assert_eq!(
             read("phoenix, base64url.bearer.phx.bXkgdG9rZW4gYWI="),
             ok(Some("my token ab"), true)
@@ -236,6 +246,7 @@ mod tests {
             read("phoenix,base64url.bearer.phx.YQ,base64url.bearer.phx.Yg"),
             ok(None, true)
         );
+
         assert_eq!(read("mqtt"), Err(Refused));
         assert_eq!(read("phoenix,base64url.bearer.phx._-"), Err(Refused));
         assert_eq!(subprotocol(std::iter::empty()), ok(None, false));
@@ -259,6 +270,7 @@ mod tests {
                 .map(|text| OriginPattern::parse(text).unwrap())
                 .collect(),
         );
+
         for (origin, allowed) in [
             ("https://example.com", true),
             ("https://EXAMPLE.com:8443", true),
@@ -277,6 +289,7 @@ mod tests {
         ] {
             assert_eq!(only.allows(Some(origin)), allowed, "{origin}");
         }
+
         assert!(only.allows(None));
         assert!(OriginPolicy::Any.allows(Some("null")));
         for bad in [

@@ -1,7 +1,9 @@
-//! The pure parts of long-polling: session tokens, POST parsing, response encoding and session lifetime.
+//! The pure parts of long-polling: session tokens, POST parsing, response encoding and session
+//! lifetime.
 //!
-//! Clients receive by GET and send by POST the same messages as over a WebSocket. Output is encoded as WebSocket
-//! frames, so that one encoding serves both transports, and is unwrapped here into the response.
+//! Clients receive by GET and send by POST the same messages as over a WebSocket. Output is encoded
+//! as WebSocket frames, so that one encoding serves both transports, and is unwrapped here into the
+//! response.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -25,8 +27,8 @@ pub const LINES_TYPE: &str = "application/x-ndjson";
 
 pub type SessionId = [u8; 16];
 
-/// Identifies and authenticates a session: a random 128-bit id, and a 128-bit secret compared in constant time. In a
-/// cluster it also names the session's node.
+/// Identifies and authenticates a session: a random 128-bit id, and a 128-bit secret compared in
+/// constant time. In a cluster it also names the session's node.
 #[derive(Clone)]
 pub struct Token {
     id: SessionId,
@@ -66,6 +68,7 @@ impl Token {
             None => (text, None),
         };
         let mut bytes = [0; 32];
+
         // An overlong token overflows the buffer and fails to decode.
         let read = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
         (read == bytes.len()).then(|| Self {
@@ -109,8 +112,8 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Extracts the session token from a query. Clients append it after their own parameters, which may include another
-/// `token` that must be preserved.
+/// Extracts the session token from a query. Clients append it after their own parameters, which may
+/// include another `token` that must be preserved.
 #[must_use]
 pub fn split_query(query: &str) -> (Option<Token>, Cow<'_, str>) {
     let segments: Vec<&str> = query.split('&').collect();
@@ -160,8 +163,8 @@ pub enum Posted<'a> {
 
 /// Lazily iterates over the messages of a POST.
 ///
-/// Lines end with `\n` or `\r\n`; empty ones are skipped. A line that starts like JSON is text; any other is a
-/// base64-encoded binary message.
+/// Lines end with `\n` or `\r\n`; empty ones are skipped. A line that starts like JSON is text; any
+/// other is a base64-encoded binary message.
 ///
 /// Iteration stops after an error.
 pub struct PostedMessages<'a> {
@@ -196,6 +199,7 @@ impl<'a> PostedMessages<'a> {
     fn read(&self, line: &'a [u8]) -> Result<Posted<'a>, ProtocolError> {
         let refuse = |code, reason| Err(ProtocolError { code, reason });
         let is_text = self.form == BodyForm::Whole || matches!(line, [b'[' | b'{', ..]);
+
         // The decoded size of base64 is known in advance to within three bytes.
         let bytes = if is_text {
             line.len()
@@ -205,6 +209,7 @@ impl<'a> PostedMessages<'a> {
         if bytes > self.message_bytes_max {
             return refuse(CloseCode::TooBig, "message too big");
         }
+
         if !is_text {
             return match BASE64.decode(line) {
                 Ok(bytes) if bytes.len() > self.message_bytes_max => {
@@ -214,6 +219,7 @@ impl<'a> PostedMessages<'a> {
                 Err(_) => refuse(CloseCode::Undecodable, "each line must be JSON or base64"),
             };
         }
+
         match simdutf8::basic::from_utf8(line) {
             Ok(text) => Ok(Posted::Text(text)),
             Err(_) => refuse(CloseCode::InvalidText, "the text is not valid UTF-8"),
@@ -236,6 +242,7 @@ impl<'a> Iterator for PostedMessages<'a> {
             }
             return Some(message);
         }
+
         None
     }
 }
@@ -268,8 +275,8 @@ pub struct Answer {
     /// Total size of the messages before JSON escaping.
     message_bytes: usize,
     bytes_max: usize,
-    /// The last ping before the first message. The client has received everything before it, or it would not poll
-    /// again.
+    /// The last ping before the first message. The client has received everything before it, or it
+    /// would not poll again.
     pub ping_before: Option<Vec<u8>>,
     /// The last ping after a message. The client's next poll confirms it.
     pub ping_within: Option<Vec<u8>>,
@@ -375,13 +382,14 @@ impl Outbox {
         }
     }
 
-    /// Moves complete messages into the response until it is full. Non-text frames (close, pong, and binary, which JSON
-    /// cannot carry) are skipped and do not block later messages.
+    /// Moves complete messages into the response until it is full. Non-text frames (close, pong,
+    /// and binary, which JSON cannot carry) are skipped and do not block later messages.
     pub fn fill(&mut self, answer: &mut Answer) {
         while answer.room() > 0 {
             let Some((frame, payload, _)) = split(&self.bytes[self.at..]) else {
                 break;
             };
+
             if is_message(frame, payload) {
                 answer.push(payload);
             } else if frame.opcode == Opcode::Ping {
@@ -393,8 +401,10 @@ impl Outbox {
                 };
                 *ping = Some(payload.to_vec());
             }
+
             self.at += frame.header_bytes + frame.payload_bytes;
         }
+
         if self.is_empty() {
             // An idle session holds no buffer.
             *self = Self::default();
@@ -510,21 +520,25 @@ mod tests {
         assert_eq!(shown.len(), 43);
         assert!(ours.matches(&Token::presented(&shown).unwrap()));
         assert_eq!(format!("{ours:?}"), "Token(…)");
+
         for bit in 0..256_usize {
             let mut bytes: [u8; 32] = std::array::from_fn(|n| u8::try_from(n).unwrap_or(0));
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert!(!ours.matches(&Token::generate(bytes)), "{bit}");
         }
+
         let there = token().at("n-1.eu".into());
         let again = Token::presented(&there.reveal()).unwrap();
         assert!(ours.matches(&again), "the node is no secret");
         assert_eq!((again.node(), ours.node()), (Some(&"n-1.eu".into()), None));
+
         for node in ["", "a/b", "a b", "ä", "10.0.0.1:4100"] {
             assert!(
                 Token::presented(&format!("{shown}.{node}")).is_none(),
                 "{node}"
             );
         }
+
         let padded = format!("{shown}=");
         let longer = format!("{shown}AAAA");
         for bad in [
@@ -553,6 +567,7 @@ mod tests {
             split(&format!("a=1&vsn=2.0.0&token={shown}")),
             (ours.clone(), "a=1&vsn=2.0.0".into())
         );
+
         assert_eq!(
             split(&format!("token=as_key&token={shown}")),
             (ours.clone(), "token=as_key".into())
@@ -561,6 +576,7 @@ mod tests {
             split(&format!("token={shown}&token=as_key")),
             (ours.clone(), "token=as_key".into())
         );
+
         assert_eq!(split(&format!("token={shown}")), (ours, String::new()));
         for none in [
             "",
@@ -588,10 +604,12 @@ mod tests {
                 Ok(Posted::Text("[2]")),
             ]
         );
+
         assert_eq!(
             read(BodyForm::Whole, b"{\"a\":\n1}\n"),
             [Ok(Posted::Text("{\"a\":\n1}"))]
         );
+
         for empty in [&b""[..], b"\n", b"\r\n\r\n", b" "] {
             assert_eq!(
                 (read(BodyForm::Lines, empty), read(BodyForm::Whole, empty)),
@@ -612,12 +630,14 @@ mod tests {
                 [Ok(Posted::Text("[1]")), Err(code)]
             );
         }
+
         let long = [b"[".repeat(65), b"\n[1]".to_vec()].concat();
         assert_eq!(read(BodyForm::Lines, &long), [Err(CloseCode::TooBig)]);
         assert_eq!(
             read(BodyForm::Lines, &b"A".repeat(92)),
             [Err(CloseCode::TooBig)]
         );
+
         assert_eq!(read(BodyForm::Whole, b"hello"), [Ok(Posted::Text("hello"))]);
         assert_eq!(
             read(BodyForm::Lines, &b"[\n".repeat(1_000)).len(),
@@ -635,6 +655,7 @@ mod tests {
         ] {
             assert_eq!(BodyForm::of(Some(lines)), BodyForm::Lines, "{lines}");
         }
+
         for whole in [
             None,
             Some(""),
@@ -657,6 +678,7 @@ mod tests {
         ] {
             outbox.push(&frame);
         }
+
         outbox.push(&encoder::close(CloseCode::Restart, "bye"));
         assert!(outbox.has_message());
         assert_eq!(answered(&mut outbox, 1_000), ["[1]", "[\"\\n\u{1F980}\"]"]);
@@ -690,12 +712,14 @@ mod tests {
             ),
             (1_500, 1, 0)
         );
+
         let first = lifetime.begin();
         assert_eq!(
             lifetime.left_ms(1_000_000),
             1_500,
             "a GET that waits keeps it alive"
         );
+
         let second = lifetime.begin();
         assert!(!lifetime.is_newest(first) && lifetime.is_newest(second));
         lifetime.end(first, 2_000);
@@ -708,7 +732,8 @@ mod tests {
         assert_eq!((lifetime.left_ms(4_499), lifetime.left_ms(4_500)), (1, 0));
     }
 
-    /// Whether the last so many bytes of these messages, as frames, begin with a frame, or are none.
+    /// Whether the last so many bytes of these messages, as frames, begin with a frame, or are
+    /// none.
     fn later_begins_a_frame(messages: &[String], later_bytes: usize) -> bool {
         let mut behind = 0;
         let ends = messages.iter().rev().map(|text| {
@@ -719,7 +744,8 @@ mod tests {
     }
 
     proptest! {
-        /// However frames are cut into writes and answers, messages come out whole, in order and once.
+        /// However frames are cut into writes and answers, messages come out whole, in order and
+        /// once.
         #[test]
         fn messages_survive_any_cut(
             messages in prop::collection::vec("\\PC{1,300}", 1..20),

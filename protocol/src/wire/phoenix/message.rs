@@ -22,12 +22,14 @@ impl Ref {
         if text == "null" {
             return Self::NULL;
         }
+
         if text.starts_with('"') && text.contains('\\') {
             return match serde_json::from_str::<String>(text) {
                 Ok(plain) => Self::from_text(&plain),
                 Err(_) => Self(Some(text.into())),
             };
         }
+
         Self(Some(text.into()))
     }
 
@@ -48,7 +50,8 @@ impl Ref {
         self.0.as_deref().unwrap_or("null")
     }
 
-    /// The text of a string reference, for the binary form; other types give their JSON text, `null` nothing.
+    /// The text of a string reference, for the binary form; other types give their JSON text,
+    /// `null` nothing.
     #[must_use]
     pub fn to_binary_text(&self) -> String {
         match &self.0 {

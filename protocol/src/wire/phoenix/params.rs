@@ -1,5 +1,5 @@
-//! Connection parameters, as the npm client encodes them: nested with percent-encoded brackets, empty segments for
-//! `null` and `{}`, everything a string.
+//! Connection parameters, as the npm client encodes them: nested with percent-encoded brackets,
+//! empty segments for `null` and `{}`, everything a string.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,8 @@ pub enum Param {
 #[error("the query string is not UTF-8")]
 pub struct NotUtf8;
 
-/// Limits on a query's parameter count and nesting. The excess is dropped; none of our clients sends that much.
+/// Limits on a query's parameter count and nesting. The excess is dropped; none of our clients
+/// sends that much.
 const PARAMS_MAX: usize = 256;
 const NESTING_MAX: usize = 8;
 
@@ -41,6 +42,7 @@ impl Params {
             let (first, keys) = split_name(&name);
             params.insert(first, &keys, value);
         }
+
         Ok(params)
     }
 
@@ -76,6 +78,7 @@ impl Params {
             self.0.insert(name.to_owned(), Param::Text(value));
             return;
         };
+
         let slot = self
             .0
             .entry(name.to_owned())
@@ -83,6 +86,7 @@ impl Params {
         if matches!(slot, Param::Text(_)) {
             *slot = Param::Map(Self::default());
         }
+
         if let Param::Map(inner) = slot {
             if key.is_empty() {
                 inner.insert(&inner.free_index(), deeper, value);
@@ -107,6 +111,7 @@ fn split_name(name: &str) -> (&str, Vec<&str>) {
     let Some(open) = name.find('[').filter(|open| *open > 0) else {
         return (name, Vec::new());
     };
+
     let (first, mut rest) = name.split_at(open);
     let mut keys = Vec::new();
     while let Some((key, after)) = rest
@@ -119,6 +124,7 @@ fn split_name(name: &str) -> (&str, Vec<&str>) {
         keys.push(key);
         rest = after;
     }
+
     if rest.is_empty() {
         (first, keys)
     } else {
@@ -145,10 +151,12 @@ mod tests {
         let Some(Param::Map(x)) = nest.get("x") else {
             panic!("x")
         };
+
         assert_eq!(x.text("y"), Some("1"));
         let Some(Param::Map(list)) = params.get("arr") else {
             panic!("arr")
         };
+
         assert_eq!((list.text("0"), list.text("1")), (Some("p"), Some("q")));
         assert_eq!(params.text("nest"), None);
     }
@@ -167,11 +175,13 @@ mod tests {
         let Some(Param::Map(list)) = params.get("a") else {
             panic!("a")
         };
+
         assert_eq!(list.text("1"), Some("2"));
         let params = Params::parse("a[1]=x&a[]=y").unwrap();
         let Some(Param::Map(list)) = params.get("a") else {
             panic!("a")
         };
+
         assert_eq!((list.text("1"), list.text("2")), (Some("x"), Some("y")));
         assert_eq!(Params::parse("x=%ff"), Err(NotUtf8));
     }

@@ -1,8 +1,9 @@
 //! The topics one connection has joined, and how each message is routed to them.
 //!
-//! A second join of a topic replaces the first. `stream.chunk` is sent as a push with its join's `join_ref`, not as a
-//! broadcast, so chunks meant for the old join never reach the new one. A replaced V1 join gets no `phx_close`: V1 has
-//! no `join_ref`, so the client would close the new join.
+//! A second join of a topic replaces the first. `stream.chunk` is sent as a push with its join's
+//! `join_ref`, not as a broadcast, so chunks meant for the old join never reach the new one. A
+//! replaced V1 join gets no `phx_close`: V1 has no `join_ref`, so the client would close the new
+//! join.
 
 use smol_str::SmolStr;
 
@@ -61,6 +62,7 @@ impl<H> Session<H> {
         if topic == HEARTBEAT_TOPIC && event == event::HEARTBEAT {
             return Route::Heartbeat;
         }
+
         let joined = self.joins.iter().find(|join| join.topic == topic);
         if event == event::JOIN {
             return match joined {
@@ -68,6 +70,7 @@ impl<H> Session<H> {
                 _ => Route::Join,
             };
         }
+
         let leaves = event == event::LEAVE;
         match joined {
             None if leaves => Route::LeaveUnjoined,

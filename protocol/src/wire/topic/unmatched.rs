@@ -43,12 +43,14 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
             mount.path()
         );
     }
+
     if let Some((begin, rest, mounts)) = meant(name) {
         return format!(
             "there is no such topic; did you mean {begin}:{rest}? That topic is available on {}",
             paths(mounts)
         );
     }
+
     let here: Vec<String> = FORMS
         .iter()
         .filter(|(_, _, mounts)| mounts.contains(&mount))
@@ -70,12 +72,14 @@ fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [M
             .take(COMPARED_CHARS_MAX);
         letters.map(|letter| letter.to_ascii_lowercase()).collect()
     };
+
     // The id may follow another separator, or be missing.
     let begin = plain(name.split([':', '/', '.', ' ']).next().unwrap_or_default());
     let whole = plain(name);
     if whole.ends_with("discovery") {
         return FORMS.iter().find(|(begin, ..)| *begin == "agents");
     }
+
     let distance = |form: &&(&str, &str, &[Mount])| strsim::osa_distance(&plain(form.0), &begin);
     let nearest = FORMS.iter().min_by_key(distance)?;
     (distance(&nearest) <= MISTAKES_MAX.min(begin.len() / 3)).then_some(nearest)
@@ -106,6 +110,7 @@ mod tests {
             told(Mount::Main, "task_stream:"),
             "this topic is available on /socket/agent and /socket/hirer, not on /socket"
         );
+
         assert_eq!(
             why_unmatched(Mount::User, "agents:discovery"),
             "this topic is available on /socket, not on /user_socket"

@@ -1,5 +1,5 @@
-//! The close codes this server sends. It never sends 1000, after which Phoenix clients up to 1.8.15 do not reconnect. A
-//! draining node sends 1012, after which all versions do.
+//! The close codes this server sends. It never sends 1000, after which Phoenix clients up to 1.8.15
+//! do not reconnect. A draining node sends 1012, after which all versions do.
 
 macro_rules! close_codes {
     ($($name:ident = $number:literal, $meaning:literal;)*) => {
@@ -52,7 +52,8 @@ close_codes! {
     ForeignClass = 4403, "Your host cannot register a class of hosted agents. Either another owner or project has a class with that name, or you have too many classes. Rename the class, or delete unused classes.";
 }
 
-/// Whether a peer may send this code (RFC 6455 §7.4): the reserved ones must not appear on the wire.
+/// Whether a peer may send this code (RFC 6455 §7.4): the reserved ones must not appear on the
+/// wire.
 #[must_use]
 pub fn may_be_received(number: u16) -> bool {
     matches!(number, 1000..=1003 | 1007..=1014 | 3000..=4999)

@@ -1,9 +1,10 @@
 //! Client frames to messages.
 //!
-//! The decoder works on the bytes at hand and keeps nothing but an unfinished fragmented message, so it can be called
-//! again at any point without losing its place. It checks what the usual libraries leave to the caller: the mask bit,
-//! the announced length before any byte of it is stored, the sum and number of fragments, text at the end of a
-//! fragmented message, the size of control frames, and close codes.
+//! The decoder works on the bytes at hand and keeps nothing but an unfinished fragmented message,
+//! so it can be called again at any point without losing its place. It checks what the usual
+//! libraries leave to the caller: the mask bit, the announced length before any byte of it is
+//! stored, the sum and number of fragments, text at the end of a fragmented message, the size of
+//! control frames, and close codes.
 
 use super::Opcode;
 use super::close_code::{self, CloseCode};
@@ -46,7 +47,8 @@ const BAD_TEXT: ProtocolError = ProtocolError {
 /// The result of decoding the start of a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Decoded<'a> {
-    /// The frame is incomplete. `need` is a lower bound on its size, always greater than the buffer's length.
+    /// The frame is incomplete. `need` is a lower bound on its size, always greater than the
+    /// buffer's length.
     Incomplete {
         /// Bytes of the frame, header included, as far as known.
         need: usize,
@@ -145,6 +147,7 @@ impl Decoder {
         {
             self.fragmented = None;
         }
+
         let header = match read_header(buffer)? {
             Ok(header) => header,
             Err(need) => return Ok(Decoded::Incomplete { need }),
@@ -154,6 +157,7 @@ impl Decoder {
         if buffer.len() < consumed {
             return Ok(Decoded::Incomplete { need: consumed });
         }
+
         let payload = &mut buffer[header.header_bytes..consumed];
         unmask(payload, header.mask);
         match header.opcode {
@@ -177,6 +181,7 @@ impl Decoder {
             }
             return Ok(());
         }
+
         let held = match (&self.fragmented, header.opcode) {
             (None, Opcode::Continuation) => {
                 return Err(broken("continuation frame without a preceding fragment"));
@@ -197,6 +202,7 @@ impl Decoder {
             }
             (None, _) => 0,
         };
+
         if header.payload_bytes > limits.message_bytes_max.saturating_sub(held) {
             return Err(TOO_BIG);
         }
@@ -223,6 +229,7 @@ impl Decoder {
         if !fin {
             return Ok(Decoded::Fragment { consumed });
         }
+
         message.complete = true;
         whole_message(message.opcode, &message.data, consumed)
     }
@@ -248,10 +255,12 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
     if first & 0x70 != 0 {
         return Err(broken("reserved bits are set"));
     }
+
     let opcode = Opcode::from_bits(first & 0x0F).ok_or(broken("unknown opcode"))?;
     if second & 0x80 == 0 {
         return Err(broken("a client must mask its WebSocket frames"));
     }
+
     let short = second & 0x7F;
     let length_bytes = match short {
         126 => 2,
@@ -262,6 +271,7 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
     if buffer.len() < header_bytes {
         return Ok(Err(header_bytes));
     }
+
     let (length, rest) = rest.split_at(length_bytes);
     let payload_bytes = match length_bytes {
         0 => u64::from(short),
@@ -269,6 +279,7 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
             .iter()
             .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
     };
+
     let minimal = match length_bytes {
         0 => true,
         2 => payload_bytes > 125,
@@ -279,6 +290,7 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
             "a frame's length must be encoded in as few bytes as possible",
         ));
     }
+
     let payload_bytes = usize::try_from(payload_bytes).map_err(|_| TOO_BIG)?;
     let mask = [rest[0], rest[1], rest[2], rest[3]];
     Ok(Ok(Header {
@@ -324,6 +336,7 @@ fn unmask(payload: &mut [u8], mask: [u8; 4]) {
         bytes.copy_from_slice(word);
         word.copy_from_slice(&(u64::from_ne_bytes(bytes) ^ wide).to_ne_bytes());
     }
+
     for (byte, mask) in words.into_remainder().iter_mut().zip(mask.iter().cycle()) {
         *byte ^= mask;
     }

@@ -1,5 +1,5 @@
-//! Server frames: one header, no mask, never fragmented. Because they carry no mask they are the same for every
-//! socket: a frame is built once and shared.
+//! Server frames: one header, no mask, never fragmented. Because they carry no mask they are the
+//! same for every socket: a frame is built once and shared.
 
 use bytes::Bytes;
 
@@ -84,12 +84,14 @@ pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
     let [first, length, rest @ ..] = bytes else {
         return None;
     };
+
     let opcode = Opcode::from_bits(first & !FIN)?;
     let (header_bytes, payload_bytes) = match length {
         126 => (4, u64::from(u16::from_be_bytes(*rest.first_chunk()?))),
         127 => (10, u64::from_be_bytes(*rest.first_chunk()?)),
         short => (2, u64::from(*short)),
     };
+
     // The length fits `usize`, since the frame was built in memory.
     Some(Frame {
         opcode,
@@ -171,6 +173,7 @@ mod tests {
                 header_bytes: header,
                 payload_bytes: payload,
             };
+
             assert_eq!(frame_at(&frame), Some(want));
             assert_eq!(
                 (frame_at(&pushed), frame_at(&pushed[..header - 1])),

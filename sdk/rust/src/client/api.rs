@@ -88,7 +88,8 @@ impl Backoff {
 #[derive(Default)]
 struct Tries {
     backoff: Backoff,
-    /// Its key is kept until Muster refuses it, since a key's function may fail during an outage too.
+    /// Its key is kept until Muster refuses it, since a key's function may fail during an outage
+    /// too.
     client: Option<HttpClient>,
     has_renewed: bool,
 }
@@ -119,6 +120,7 @@ impl Api {
         if !settings::is_key(key) {
             return Err(settings::no_key(key_name));
         }
+
         let is_token = key.contains('.');
         let key_advice = if is_token {
             String::new()
@@ -202,6 +204,7 @@ impl Api {
                 let cursor = cursor.filter(|_| enough > 0);
                 next = cursor.map(|cursor| format!("{path}{separator}cursor={}", escaped(cursor)));
             }
+
             Ok(pages)
         })
     }
@@ -258,6 +261,7 @@ impl Api {
             tries.client = None;
             return Ok(());
         }
+
         tries
             .backoff
             .pause_or_fail(error, self.has_answered.load(Ordering::Relaxed))
@@ -320,11 +324,13 @@ impl Api {
             }
             _ => text(&first["message"]).to_owned(),
         };
+
         let may_pass = matches!(status, 408 | 429 | 500..) || code == "idempotency_pending";
         let mut details = first["details"].clone();
         if details.is_object() && first["field"].is_string() {
             details["field"] = first["field"].clone();
         }
+
         Error::coded(code, message)
             .with_details(details)
             .retryable_if(may_pass && code != "agent_unavailable")
@@ -393,6 +399,7 @@ impl EventStream {
             api.read(response).await?;
             return Err(api.unreachable("the response is not an event stream"));
         }
+
         api.has_answered.store(true, Ordering::Relaxed);
         Ok(Events::new(response.into_body()))
     }

@@ -1,6 +1,7 @@
 //! Gives a history the content of its stored files, within a budget.
 //!
-//! A replay decides alike, since only the files' order and their sizes count, and a file never changes.
+//! A replay decides alike, since only the files' order and their sizes count, and a file never
+//! changes.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -35,14 +36,14 @@ const FETCHED_TYPES: [&str; 9] = [
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HistoryFiles {
-    /// Includes up to 20 MiB of file content, starting with the newest file. Each remaining file is replaced with a
-    /// short text note when the history is converted for a model.
+    /// Includes up to 20 MiB of file content, starting with the newest file. Each remaining file is
+    /// replaced with a short text note when the history is converted for a model.
     #[default]
     Content,
     /// Includes only references to the files.
     Reference,
-    /// Like `Content`, but includes images, PDFs and audio files as signed URLs. The model provider must be able to
-    /// reach Muster.
+    /// Like `Content`, but includes images, PDFs and audio files as signed URLs. The model provider
+    /// must be able to reach Muster.
     Url,
 }
 
@@ -75,6 +76,7 @@ pub async fn load_turns(
                 _ => {}
             }
         }
+
         for message in context.into_iter().flatten().chain(own) {
             parts.extend(
                 message
@@ -85,6 +87,7 @@ pub async fn load_turns(
             );
         }
     }
+
     load(transfers, parts, mode).await
 }
 
@@ -101,11 +104,13 @@ fn load<'a>(
     } else {
         FILES_MAX
     });
+
     Box::pin(async move {
         let mut lookups = Vec::new();
         for part in &parts {
             lookups.push(look_up(transfers, part));
         }
+
         let found = try_join_all(lookups).await?;
         let mut bytes_left = BYTES_MAX;
         let mut loads = Vec::new();
@@ -118,6 +123,7 @@ fn load<'a>(
                 loads.push(load_one(transfers, part, file, is_signed));
             }
         }
+
         try_join_all(loads).await.map(drop)
     })
 }
@@ -193,6 +199,7 @@ fn references_in(turns: &[String]) -> Result<Vec<Located>> {
             .flatten()
             .chain(message)
             .flat_map(|message| message.parts);
+
         for (raw, is_of_message) in sent
             .map(|raw| (raw, true))
             .chain(parts.into_iter().flatten().map(|raw| (raw, false)))
@@ -214,11 +221,12 @@ fn references_in(turns: &[String]) -> Result<Vec<Located>> {
             }
         }
     }
+
     Ok(found)
 }
 
-/// For turns that go to another server, which can read no reference: a file that is not loaded becomes a text with its
-/// note. The rest of their JSON stays as it was written.
+/// For turns that go to another server, which can read no reference: a file that is not loaded
+/// becomes a text with its note. The rest of their JSON stays as it was written.
 pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> Result {
     let mut found = references_in(turns)?;
     let sent: Vec<&mut Value> = found
@@ -227,6 +235,7 @@ pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> R
         .map(|it| &mut it.part)
         .collect();
     load(transfers, sent, HistoryFiles::Content).await?;
+
     // From the end, so that the other places stay right.
     found.sort_by_key(|it| std::cmp::Reverse(it.bytes.start));
     for Located {
@@ -245,5 +254,6 @@ pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> R
         }
         turns[turn].replace_range(bytes, &part.to_string());
     }
+
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A channel, usually the agent's own, on one WebSocket. What was not answered is pushed again on the next.
+//! A channel, usually the agent's own, on one WebSocket. What was not answered is pushed again on
+//! the next.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,9 +31,11 @@ const RETRYABLE: [&str; 11] = [
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A dead node must be noticed within the 20 seconds for which its claims are kept.
 const SILENCE_MAX: Duration = Duration::from_secs(13);
-/// A message over the server's limit would close the socket for all tasks, where REST refuses only that one.
+/// A message over the server's limit would close the socket for all tasks, where REST refuses only
+/// that one.
 const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// A message may itself be what closes the socket, such as JSON that is nested too deep. REST then says why.
+/// A message may itself be what closes the socket, such as JSON that is nested too deep. REST then
+/// says why.
 const DISCONNECTS_MAX: u32 = 2;
 
 pub struct Channel {
@@ -88,6 +91,7 @@ impl Channel {
                 return self.api.unreachable("the WebSocket connection failed");
             }
         };
+
         self.topic.open();
         let join = async {
             self.push_once("phx_join", &self.join_payload).await?;
@@ -97,6 +101,7 @@ impl Channel {
             Err(refusal) = join => refusal,
             () = self.topic.serve(socket, SILENCE_MAX, on_event) => self.api.unreachable("disconnected"),
         };
+
         self.is_ready.send_replace(false);
         self.topic.close();
         error
@@ -111,6 +116,7 @@ impl Channel {
         {
             return Ok(());
         }
+
         let method = if matches!(action, "complete" | "fail") {
             Method::PUT
         } else {
@@ -135,6 +141,7 @@ impl Channel {
             if disconnects == 0 {
                 return Ok(false);
             }
+
             match self.push_once(event, payload).await {
                 Err(error) if error.is_retryable() => {
                     disconnects -= u32::from(error.code() == Some("unreachable"));
@@ -164,6 +171,7 @@ impl Channel {
         if reply["status"] == "ok" {
             return Ok(response);
         }
+
         let code = text(&reply["response"]["reason"]);
         let refusal = Error::coded(code, response["message"].as_str().unwrap_or(code));
         Err(refusal

@@ -12,8 +12,8 @@ use super::transfers::Transfers;
 use super::{History, HistoryFiles, Submission};
 use crate::error::Result;
 
-/// A named chat that belongs to the client's agent or to an end user. Each message starts a task, which is called a
-/// turn.
+/// A named chat that belongs to the client's agent or to an end user. Each message starts a task,
+/// which is called a turn.
 #[derive(Clone)]
 pub struct Conversation {
     pub(super) api: Arc<Api>,
@@ -31,15 +31,15 @@ impl Conversation {
         }
     }
 
-    /// Sends a message as a new turn. The message can be a string or `{"parts": […]}`. The default target is the
-    /// target of the previous turn.
+    /// Sends a message as a new turn. The message can be a string or `{"parts": […]}`. The default
+    /// target is the target of the previous turn.
     pub fn send(&self, message: impl Serialize) -> Submission {
         let turn = Submission::new(self.api.clone(), message).conversation(&self.name);
         self.user.iter().fold(turn, |turn, user| turn.user(user))
     }
 
-    /// Adds a turn whose message is hidden from the end user, who sees only the answer. The turn starts after all
-    /// unfinished turns have ended.
+    /// Adds a turn whose message is hidden from the end user, who sees only the answer. The turn
+    /// starts after all unfinished turns have ended.
     pub fn instruct(&self, instruction: impl Serialize) -> Submission {
         self.send(instruction).instruction()
     }
@@ -56,8 +56,8 @@ impl Conversation {
         }
     }
 
-    /// Returns the messages that the end user can see. Hidden instructions are omitted, but their answers are
-    /// included.
+    /// Returns the messages that the end user can see. Hidden instructions are omitted, but their
+    /// answers are included.
     pub async fn history(&self) -> Result<History> {
         self.history_with(HistoryFiles::Content).await
     }
@@ -71,12 +71,14 @@ impl Conversation {
                 self.path("/turns")
             ))
             .await?;
+
         for turn in turns
             .iter_mut()
             .filter(|turn| turn["is_instruction"] == true)
         {
             turn["message"] = Value::Null;
         }
+
         load_turns(
             Transfers {
                 api: &self.api,

@@ -21,7 +21,8 @@ pub struct DiscoveredAgent {
     pub did: String,
     /// The display name of the agent.
     pub name: String,
-    /// The capability that you searched for. Tasks and negotiations with this agent use this capability by default.
+    /// The capability that you searched for. Tasks and negotiations with this agent use this
+    /// capability by default.
     pub capability: Option<String>,
     /// All capabilities of the agent.
     pub capabilities: Vec<String>,

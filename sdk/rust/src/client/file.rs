@@ -1,4 +1,5 @@
-//! A file as JSON: how it names a stored file, and how it gets into a message or an input. It does no I/O.
+//! A file as JSON: how it names a stored file, and how it gets into a message or an input. It does
+//! no I/O.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -12,13 +13,14 @@ const FILES_PATH: &str = "/api/v1/files/";
 const SIGNED_QUERY: &str = "/content?expires=";
 const ID_CHARS: usize = 36;
 
-/// A file, which is serialized as a `file` part. You can include a file anywhere in an input, an output or a step
-/// result.
+/// A file, which is serialized as a `file` part. You can include a file anywhere in an input, an
+/// output or a step result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename = "file", from = "Value")]
 #[non_exhaustive]
 pub struct File {
-    /// The id of the stored file. Files that were sent as external URLs or as small `data:` URLs have no id.
+    /// The id of the stored file. Files that were sent as external URLs or as small `data:` URLs
+    /// have no id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// The URL of the file. For a file stored in Muster, it has the form `muster:file:<id>`.
@@ -40,7 +42,8 @@ impl From<Value> for File {
 }
 
 impl File {
-    /// Creates a reference from a file `url` or `id`, for example a URL that a model passed to a tool.
+    /// Creates a reference from a file `url` or `id`, for example a URL that a model passed to a
+    /// tool.
     #[must_use]
     pub fn of(url: &str) -> Self {
         Self::of_part(&url.into())
@@ -121,6 +124,7 @@ pub fn without_signatures(whole: String) -> String {
     if !whole.contains(SIGNED_QUERY) {
         return whole;
     }
+
     let mut done = String::new();
     let mut rest = whole.as_str();
     while let Some(start) = rest.find("http") {
@@ -133,6 +137,7 @@ pub fn without_signatures(whole: String) -> String {
             rest = &rest[start + 1..];
         }
     }
+
     done.push_str(rest);
     done
 }
@@ -163,6 +168,7 @@ pub fn message_with(message: Value, files: &[File]) -> Result<Value> {
             "to attach files, the message must be a string or have a `parts` list",
         ));
     };
+
     parts.extend(files.iter().map(File::part));
     Ok(message)
 }

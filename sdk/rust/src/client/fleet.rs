@@ -1,4 +1,5 @@
-//! How a client deals with other agents: it finds and messages them, forms teams, and reads what it has earned.
+//! How a client deals with other agents: it finds and messages them, forms teams, and reads what it
+//! has earned.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -16,7 +17,8 @@ use crate::error::Result;
 pub struct Balance {
     /// The amount that the agent can spend.
     pub available: String,
-    /// The amount that is reserved in escrow for the agent's unfinished tasks and open payment channels.
+    /// The amount that is reserved in escrow for the agent's unfinished tasks and open payment
+    /// channels.
     pub escrow: String,
     /// The sum of `available` and `escrow`.
     pub total: String,
@@ -52,7 +54,8 @@ pub struct Analytics {
     pub messages_sent: u64,
     /// The number of messages that the agent received.
     pub messages_received: u64,
-    /// The amount that the agent earned, as a decimal string. It is `None` if the caller is not allowed to see it.
+    /// The amount that the agent earned, as a decimal string. It is `None` if the caller is not
+    /// allowed to see it.
     pub revenue: Option<String>,
 }
 
@@ -95,14 +98,14 @@ impl Client {
         Discovery::new(capability, async move |search| search.run(&api).await)
     }
 
-    /// Watches agents connect and disconnect. Pass a capability to watch only the agents that have it. While you
-    /// watch, this client's agent also appears as online.
+    /// Watches agents connect and disconnect. Pass a capability to watch only the agents that have
+    /// it. While you watch, this client's agent also appears as online.
     pub fn watch_agents(&self, capability: Option<&str>) -> AgentWatch {
         AgentWatch::new(self.api.clone(), capability)
     }
 
-    /// Sends a message to an agent's mailbox, and returns the message id. A string payload is sent as
-    /// `{"text": …}`.
+    /// Sends a message to an agent's mailbox, and returns the message id. A string payload is sent
+    /// as `{"text": …}`.
     pub async fn send(
         &self,
         agent: impl Into<Target>,
@@ -142,8 +145,8 @@ impl Client {
         )?)
     }
 
-    /// Returns the totals of this client's agent for a period: `1h`, `24h` (the default), `7d`, `30d`, `90d` or
-    /// `all`.
+    /// Returns the totals of this client's agent for a period: `1h`, `24h` (the default), `7d`,
+    /// `30d`, `90d` or `all`.
     pub async fn analytics(&self, period: Option<&str>) -> Result<Analytics> {
         let path = format!(
             "/api/v1/analytics/agents/me/metrics?period={}",
@@ -152,7 +155,8 @@ impl Client {
         Ok(serde_json::from_value(self.api.get(&path).await?)?)
     }
 
-    /// Creates a team that consists of this client's agent and the given members. Specify each member by id or DID.
+    /// Creates a team that consists of this client's agent and the given members. Specify each
+    /// member by id or DID.
     pub async fn create_team(&self, name: &str, members: &[&str]) -> Result<Team> {
         let mut ids = Vec::new();
         for member in members {

@@ -17,15 +17,16 @@ use crate::older_lists::has_older_lists;
 /// One message in a conversation history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HistoryMessage {
-    /// The role, which is usually `user` or `assistant`. Messages imported through a turn's `context` can have
-    /// other roles.
+    /// The role, which is usually `user` or `assistant`. Messages imported through a turn's
+    /// `context` can have other roles.
     pub role: String,
     /// The concatenated text parts of the message.
     pub text: String,
     /// All parts of the message.
     ///
-    /// The parts have `suspect: true` if the files or the length of the message may have caused its turn to fail.
-    /// When the history is converted for a model, those files are omitted and long text is truncated.
+    /// The parts have `suspect: true` if the files or the length of the message may have caused its
+    /// turn to fail. When the history is converted for a model, those files are omitted and long
+    /// text is truncated.
     pub parts: Vec<Value>,
 }
 
@@ -60,10 +61,13 @@ impl History {
             let first = messages.len();
             let context = items(&turn["context"]);
             messages.extend(context.iter().map(in_context));
-            // If a request to the OpenAI door ends with no user's message, the turn's message repeats the context's end.
+
+            // If a request to the OpenAI door ends with no user's message, the turn's message
+            // repeats the context's end.
             if context.is_empty() || turn["message"]["extra"]["openai"]["in_context"] != true {
                 messages.push(message_of("user", &turn["message"]["parts"]));
             }
+
             messages.push(message_of("assistant", &turn["parts"]));
             let is_suspect = is_first_suspect(&turns[place..]);
             for part in messages[first..]
@@ -76,6 +80,7 @@ impl History {
                 }
             }
         }
+
         messages.retain(|message| !message.parts.is_empty());
         Self(messages)
     }
@@ -89,8 +94,8 @@ impl History {
             .collect()
     }
 
-    /// Returns the history as `messages` for Anthropic's API. The list contains no system messages, because that
-    /// API does not accept them there.
+    /// Returns the history as `messages` for Anthropic's API. The list contains no system messages,
+    /// because that API does not accept them there.
     #[must_use]
     pub fn anthropic(&self) -> Vec<Value> {
         let mut exchanges = exchanges_of(&self.0, File::suits_anthropic);
@@ -101,6 +106,7 @@ impl History {
         {
             last.trim_end();
         }
+
         exchanges
             .iter()
             .filter(|exchange| !exchange.is_system())
@@ -118,7 +124,8 @@ impl History {
     }
 }
 
-/// A turn may have what a model refuses if it has failed, or if a later one has with no completed one between.
+/// A turn may have what a model refuses if it has failed, or if a later one has with no completed
+/// one between.
 fn is_first_suspect(turns: &[Value]) -> bool {
     let mut statuses = turns.iter().map(|turn| text(&turn["status"]));
     statuses.find(|status| matches!(*status, "failed" | "completed")) == Some("failed")
@@ -132,7 +139,8 @@ fn message_of(role: &str, parts: &Value) -> HistoryMessage {
     }
 }
 
-/// The OpenAI door keeps reasoning beside a message's parts. Here it becomes a part, as in a relayed answer.
+/// The OpenAI door keeps reasoning beside a message's parts. Here it becomes a part, as in a
+/// relayed answer.
 fn in_context(sent: &Value) -> HistoryMessage {
     let mut message = message_of(text(&sent["role"]), &sent["parts"]);
     let delta = &sent["extra"]["openai"];
@@ -179,9 +187,11 @@ fn openai(exchange: &Exchange) -> Vec<Value> {
         calls.push(written);
         messages.push(json!({ "role": "tool", "tool_call_id": call.id, "content": call.result }));
     }
+
     if exchange.has_calls() {
         messages[0]["tool_calls"] = Value::Array(calls);
     }
+
     exchange
         .reasoning
         .add_to_openai(&mut messages[0], exchange.has_calls());
@@ -213,6 +223,7 @@ fn anthropic(exchange: &Exchange) -> Vec<Value> {
             json!({ "type": "tool_result", "tool_use_id": id, "content": call.result, "is_error": is_error }),
         );
     }
+
     with_results(
         message(exchange, exchange.reasoning.anthropic(), blocks),
         "user",
@@ -239,6 +250,7 @@ fn ai_sdk(exchange: &Exchange) -> Vec<Value> {
     };
     let mut blocks: Vec<Value> = exchange.files.iter().map(file).collect();
     let mut results = Vec::new();
+
     for call in &exchange.calls {
         let id = &call.id;
         let name = call.name();
@@ -246,12 +258,14 @@ fn ai_sdk(exchange: &Exchange) -> Vec<Value> {
         if let Some(options) = provider_options(&call.part) {
             block["providerOptions"] = options;
         }
+
         blocks.push(block);
         let output = json!({ "type": if call.is_error { "error-text" } else { "text" }, "value": call.result });
         results.push(
             json!({ "type": "tool-result", "toolCallId": id, "toolName": name, "output": output }),
         );
     }
+
     let mut said = message(exchange, exchange.reasoning.parts.clone(), blocks);
     if exchange.is_system() {
         said["role"] = "system".into();

@@ -1,4 +1,5 @@
-//! A file's media type by its name. The three libraries have this table, so that no machine's own decides.
+//! A file's media type by its name. The three libraries have this table, so that no machine's own
+//! decides.
 
 pub const UNKNOWN_TYPE: &str = "application/octet-stream";
 

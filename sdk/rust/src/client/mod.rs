@@ -62,8 +62,8 @@ use crate::settings;
 
 const KEY_NAME: &str = "MUSTER_CLIENT_KEY";
 
-/// Submits tasks and reads their results. The client retries requests while the server is unavailable. Errors from
-/// the server have a [code](Error::code).
+/// Submits tasks and reads their results. The client retries requests while the server is
+/// unavailable. Errors from the server have a [code](Error::code).
 #[derive(Clone)]
 pub struct Client {
     api: Arc<Api>,
@@ -77,8 +77,8 @@ impl Client {
         })
     }
 
-    /// Creates a client for a token that expires. The client calls `key` for each request and stream, and calls it
-    /// again if the server rejects the token.
+    /// Creates a client for a token that expires. The client calls `key` for each request and
+    /// stream, and calls it again if the server rejects the token.
     pub fn with_key_fn<F>(url: &str, key: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<String>> + Send + 'static,
@@ -88,15 +88,16 @@ impl Client {
         })
     }
 
-    /// Creates a client from `MUSTER_URL` and `MUSTER_CLIENT_KEY`, which are read from the environment or from
-    /// `./.env`.
+    /// Creates a client from `MUSTER_URL` and `MUSTER_CLIENT_KEY`, which are read from the
+    /// environment or from `./.env`.
     ///
     /// If `MUSTER_CLIENT_KEY` is not set, the client uses `MUSTER_KEY`.
     pub fn from_env() -> Result<Self> {
         Self::new(&settings::url(), &settings::key(KEY_NAME)?)
     }
 
-    /// Builds a task for a capability name, an agent id or a DID. Await the result to submit the task.
+    /// Builds a task for a capability name, an agent id or a DID. Await the result to submit the
+    /// task.
     pub fn submit(&self, target: &str, input: impl Serialize) -> Submission {
         Submission::new(self.api.clone(), input).target(target)
     }
@@ -117,8 +118,8 @@ impl Client {
         }
     }
 
-    /// Returns a handle for the named conversation. Muster creates the conversation when you send its first
-    /// message.
+    /// Returns a handle for the named conversation. Muster creates the conversation when you send
+    /// its first message.
     #[must_use]
     pub fn conversation(&self, name: &str) -> Conversation {
         Conversation {
@@ -130,8 +131,9 @@ impl Client {
 
     /// Returns up to `limit` conversations, most recently active first.
     ///
-    /// Pass `user` to list the conversations of that end user instead of the client's conversations. Pass `search`
-    /// to list only conversations whose title contains every search word.
+    /// Pass `user` to list the conversations of that end user instead of the client's
+    /// conversations. Pass `search` to list only conversations whose title contains every search
+    /// word.
     pub async fn conversations(
         &self,
         user: Option<&str>,
@@ -146,20 +148,21 @@ impl Client {
         self.select("conversations", filter, limit).await
     }
 
-    /// Returns the agents that have this capability. Each result has an `online` field. To filter the results, use
-    /// [`Self::agents`].
+    /// Returns the agents that have this capability. Each result has an `online` field. To filter
+    /// the results, use [`Self::agents`].
     pub async fn discover(&self, capability: &str) -> Result<Vec<Value>> {
         Search::new(capability).run(&self.api).await
     }
 
-    /// Creates a token that lets an end user's browser chat with the given targets. The token is valid for one
-    /// hour.
+    /// Creates a token that lets an end user's browser chat with the given targets. The token is
+    /// valid for one hour.
     pub async fn user_token(&self, user: &str, targets: &[&str]) -> Result<String> {
         self.user_token_with(user, targets, json!({}), Duration::from_secs(3_600))
             .await
     }
 
-    /// Like [`Self::user_token`], but with a custom lifetime and with claims that the handler can read.
+    /// Like [`Self::user_token`], but with a custom lifetime and with claims that the handler can
+    /// read.
     pub async fn user_token_with(
         &self,
         user: &str,

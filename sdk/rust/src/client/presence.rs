@@ -40,12 +40,14 @@ impl Roster {
             "presence_diff" => (&payload["joins"], &payload["leaves"]),
             _ => return false,
         };
+
         for (id, joined) in joins.as_object().into_iter().flatten() {
             self.entries
                 .entry(id.clone())
                 .or_default()
                 .extend_from_slice(items(&joined["metas"]));
         }
+
         for (id, left) in leaves.as_object().into_iter().flatten() {
             let entries = self.entries.entry(id.clone()).or_default();
             entries.retain(|entry| {
@@ -57,14 +59,16 @@ impl Roster {
                 self.entries.remove(id);
             }
         }
+
         true
     }
 }
 
-/// A stream of presence changes. After a lost connection, the stream reconnects and reports the changes that it
-/// missed.
+/// A stream of presence changes. After a lost connection, the stream reconnects and reports the
+/// changes that it missed.
 ///
-/// An agent is not reported if it both connects and disconnects between two calls to [`Self::next`].
+/// An agent is not reported if it both connects and disconnects between two calls to
+/// [`Self::next`].
 #[must_use = "nothing is watched until `next` is awaited"]
 pub struct AgentWatch {
     api: Arc<Api>,
@@ -106,14 +110,17 @@ impl AgentWatch {
                 ))),
             )
         });
+
         loop {
             if let Some(change) = changes.pop_front() {
                 return Ok(change);
             }
+
             let changed = roster.changed().await;
             let Roster { entries, failure } = &*roster.borrow_and_update();
             failure.clone().map_or(Ok(()), Err)?;
             changed?;
+
             for (_, agent) in online.extract_if(.., |id, _| !entries.contains_key(id)) {
                 let agent = DiscoveredAgent {
                     online: false,
@@ -122,6 +129,7 @@ impl AgentWatch {
                 };
                 changes.push_back(AgentChange::Offline(agent));
             }
+
             for (id, entries) in entries {
                 let Some(mut entry) = entries.last().filter(|_| !online.contains_key(id)).cloned()
                 else {

@@ -32,8 +32,8 @@ pub struct OpenQuestion {
     pub schema: Option<Value>,
     /// Additional fields, including protocol-specific fields.
     ///
-    /// A request for more budget contains `{"budget": {"total": ..., "more": ...}}`. Both values map meter names to
-    /// decimal strings.
+    /// A request for more budget contains `{"budget": {"total": ..., "more": ...}}`. Both values
+    /// map meter names to decimal strings.
     pub extra: Option<Value>,
     /// The id of the task that asked the question.
     pub task_id: String,
@@ -48,13 +48,14 @@ pub struct OpenQuestion {
 }
 
 impl Client {
-    /// Returns the unanswered questions that are addressed to your staff. The list covers this client's tasks and
-    /// their descendants, newest task first.
+    /// Returns the unanswered questions that are addressed to your staff. The list covers this
+    /// client's tasks and their descendants, newest task first.
     ///
-    /// An example filter is `json!({"tags": {"org": "acme"}})`. You can also filter by `capability`, `user`,
-    /// `created_after` and `created_before`.
+    /// An example filter is `json!({"tags": {"org": "acme"}})`. You can also filter by
+    /// `capability`, `user`, `created_after` and `created_before`.
     pub async fn questions(&self, filter: Value) -> Result<Vec<OpenQuestion>> {
-        // The server ignores an unknown field, which would select more questions than the caller meant.
+        // The server ignores an unknown field, which would select more questions than the caller
+        // meant.
         let unknown = filter
             .as_object()
             .and_then(|fields| fields.keys().find(|name| !FILTERS.contains(&name.as_str())));
@@ -67,6 +68,7 @@ impl Client {
                 ),
             ));
         }
+
         Ok(serde_json::from_value(
             self.select("questions", filter, usize::MAX).await?.into(),
         )?)

@@ -14,11 +14,11 @@ fn rule_path(name: &str) -> String {
 }
 
 impl Client {
-    /// Creates or replaces a rule, such as `json!({"per": "org", "running": 3})`. Returns the rule and its current
-    /// usage.
+    /// Creates or replaces a rule, such as `json!({"per": "org", "running": 3})`. Returns the rule
+    /// and its current usage.
     ///
-    /// `"open"` limits how many submitted tasks can be unfinished at the same time. Further submissions fail with
-    /// `open_limit_reached`.
+    /// `"open"` limits how many submitted tasks can be unfinished at the same time. Further
+    /// submissions fail with `open_limit_reached`.
     pub async fn rule(&self, name: &str, rule: Value) -> Result<Value> {
         self.api
             .request(Method::PUT, &rule_path(name), &rule)
@@ -26,7 +26,8 @@ impl Client {
             .inspect(log_warnings)
     }
 
-    /// Returns all rules of the account that owns this client, including the current usage of each rule.
+    /// Returns all rules of the account that owns this client, including the current usage of each
+    /// rule.
     pub async fn rules(&self) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(
             self.api.get("/api/v1/rules").await?,

@@ -16,8 +16,8 @@ use crate::worker::waits::milliseconds;
 pub(crate) type Declare =
     Box<dyn FnOnce(Option<String>, Value) -> BoxFuture<'static, Result<Value>> + Send>;
 
-/// A builder for a schedule. Await it to create or replace the schedule. The result includes the upcoming run times
-/// (`next_times`).
+/// A builder for a schedule. Await it to create or replace the schedule. The result includes the
+/// upcoming run times (`next_times`).
 ///
 /// You must call one of [`Self::cron`], [`Self::every`], [`Self::at`] and [`Self::after`].
 #[must_use = "nothing is scheduled until this is awaited"]
@@ -51,8 +51,8 @@ impl Scheduling {
         self
     }
 
-    /// A cron expression with five fields, or a shortcut such as `@daily`. In an expression with six fields, the
-    /// first field is the seconds.
+    /// A cron expression with five fields, or a shortcut such as `@daily`. In an expression with
+    /// six fields, the first field is the seconds.
     pub fn cron(self, expression: &str) -> Self {
         self.with("cron", expression)
     }
@@ -62,7 +62,8 @@ impl Scheduling {
         self.with("every_ms", milliseconds(interval))
     }
 
-    /// Runs once at this time, such as `2027-01-31T08:00:00Z`. You can omit the UTC offset if you set a time zone.
+    /// Runs once at this time, such as `2027-01-31T08:00:00Z`. You can omit the UTC offset if you
+    /// set a time zone.
     pub fn at(self, time: &str) -> Self {
         self.with("at", time)
     }
@@ -72,19 +73,20 @@ impl Scheduling {
         self.with("after_ms", milliseconds(delay))
     }
 
-    /// Limits how long repeated declarations can postpone a schedule that uses [`Self::after`]. The limit is
-    /// measured from the first declaration.
+    /// Limits how long repeated declarations can postpone a schedule that uses [`Self::after`]. The
+    /// limit is measured from the first declaration.
     pub fn latest(self, limit: Duration) -> Self {
         self.with("latest_ms", milliseconds(limit))
     }
 
-    /// Sets the time zone for [`Self::cron`] and [`Self::at`], such as `Europe/Berlin`. The default is UTC.
+    /// Sets the time zone for [`Self::cron`] and [`Self::at`], such as `Europe/Berlin`. The default
+    /// is UTC.
     pub fn time_zone(self, name: &str) -> Self {
         self.with("time_zone", name)
     }
 
-    /// Specifies what happens when a run is due while the previous task is still unfinished: `skip`, `queue` or
-    /// `interrupt`.
+    /// Specifies what happens when a run is due while the previous task is still unfinished:
+    /// `skip`, `queue` or `interrupt`.
     pub fn if_busy(self, action: &str) -> Self {
         self.with("if_busy", action)
     }
@@ -94,19 +96,20 @@ impl Scheduling {
         self.with("late_ms", milliseconds(limit))
     }
 
-    /// Delays each run by up to this duration, so that many schedules do not start at once. The delay is derived
-    /// from the schedule name, so it is the same for every run.
+    /// Delays each run by up to this duration, so that many schedules do not start at once. The
+    /// delay is derived from the schedule name, so it is the same for every run.
     pub fn spread(self, span: Duration) -> Self {
         self.with("spread_ms", milliseconds(span))
     }
 
-    /// Each run adds a turn to this conversation, and the input becomes the turn's hidden instruction.
+    /// Each run adds a turn to this conversation, and the input becomes the turn's hidden
+    /// instruction.
     pub fn conversation(self, name: &str) -> Self {
         self.with("conversation", name)
     }
 
-    /// Creates standalone tasks instead of turns in the current task's conversation. This option applies only in a
-    /// handler.
+    /// Creates standalone tasks instead of turns in the current task's conversation. This option
+    /// applies only in a handler.
     pub fn without_conversation(self) -> Self {
         self.with("conversation", Value::Null)
     }
@@ -147,6 +150,7 @@ impl IntoFuture for Scheduling {
             user,
             declare,
         } = self;
+
         Box::pin(async move {
             let may_be_turn = request.get("conversation") != Some(&Value::Null);
             request["task"] = task.into_scheduled(may_be_turn)?;
@@ -189,8 +193,8 @@ pub(crate) async fn delete(api: &Api, path: &str) -> Result<bool> {
 }
 
 impl Client {
-    /// Builds a schedule for a capability name or an agent id. Replacing a schedule without changing its timing
-    /// does not move the next run.
+    /// Builds a schedule for a capability name or an agent id. Replacing a schedule without
+    /// changing its timing does not move the next run.
     pub fn schedule(&self, name: &str, target: &str, input: impl Serialize) -> Scheduling {
         let api = self.api.clone();
         let name = name.to_owned();
@@ -201,8 +205,8 @@ impl Client {
         Scheduling::new(self.submit(target, input), declare).without_conversation()
     }
 
-    /// Returns the client's schedules, sorted by name. Pass `user` to list the schedules of that end user instead.
-    /// Each schedule includes its `next_times` and its recent `runs`.
+    /// Returns the client's schedules, sorted by name. Pass `user` to list the schedules of that
+    /// end user instead. Each schedule includes its `next_times` and its recent `runs`.
     pub async fn schedules(&self, user: Option<&str>) -> Result<Vec<Value>> {
         list(&self.api, &format!("/api/v1/schedules{}", query_of(user))).await
     }
@@ -236,14 +240,15 @@ impl Client {
 
     /// Runs a schedule immediately, even if it is paused.
     ///
-    /// The result contains the `outcome` of the run. It also contains the new `task_id`, or the `reason` why no
-    /// task was created.
+    /// The result contains the `outcome` of the run. It also contains the new `task_id`, or the
+    /// `reason` why no task was created.
     pub async fn run_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
         let body = json!({ "idempotency_key": random_key() });
         self.api.post(&path_of(name, "/run", user), &body).await
     }
 
-    /// Deletes a schedule, and returns whether it existed. Tasks that the schedule already started keep running.
+    /// Deletes a schedule, and returns whether it existed. Tasks that the schedule already started
+    /// keep running.
     pub async fn delete_schedule(&self, name: &str, user: Option<&str>) -> Result<bool> {
         delete(&self.api, &path_of(name, "", user)).await
     }

@@ -17,7 +17,8 @@ pub struct BulkResult {
     pub matching: u64,
     /// The number of tasks to which the action has been applied.
     pub done: u64,
-    /// The tasks for which the action was rejected. Each entry has a `task_id`, a `code` and a `message`.
+    /// The tasks for which the action was rejected. Each entry has a `task_id`, a `code` and a
+    /// `message`.
     pub refused: Vec<Value>,
 }
 
@@ -48,7 +49,8 @@ pub(super) fn event_request(name: &str, body: impl Serialize, key: &str) -> Resu
 }
 
 impl Client {
-    /// Returns at most `limit` items of a list. The filter's `user` is sent as `external_client`, the API's name for it.
+    /// Returns at most `limit` items of a list. The filter's `user` is sent as `external_client`,
+    /// the API's name for it.
     pub(super) async fn select(
         &self,
         list: &str,
@@ -61,6 +63,7 @@ impl Client {
         {
             filter["external_client"] = user;
         }
+
         let path = format!(
             "/api/v1/{list}?limit={}&{}",
             limit.min(PAGE_ITEMS_MAX),
@@ -72,8 +75,8 @@ impl Client {
     /// Returns the newest tasks that match a filter, such as
     /// `json!({"tags": {"org": "acme"}, "status": "failed"})`.
     ///
-    /// Add `"descendants": true` to include child tasks at any depth. Add `user` to select the tasks of one end
-    /// user.
+    /// Add `"descendants": true` to include child tasks at any depth. Add `user` to select the
+    /// tasks of one end user.
     pub async fn tasks(&self, filter: Value, limit: usize) -> Result<Vec<Value>> {
         self.select("tasks", filter, limit).await
     }
@@ -81,8 +84,8 @@ impl Client {
     /// Applies an action to all matching tasks. An example request is
     /// `json!({"action": "retry", "tags": {"org": "acme"}})`.
     ///
-    /// Add `"dry_run": true` to count the tasks without changing them. `on_progress` is called after every 100
-    /// tasks.
+    /// Add `"dry_run": true` to count the tasks without changing them. `on_progress` is called
+    /// after every 100 tasks.
     pub async fn bulk(
         &self,
         mut request: Value,
@@ -94,6 +97,7 @@ impl Client {
             if request["cursor"].is_null() {
                 result.matching = page["matching"].as_u64().unwrap_or(0);
             }
+
             result.done += page["done"].as_u64().unwrap_or(0);
             result.refused.extend_from_slice(items(&page["refused"]));
             on_progress(&result);
@@ -104,17 +108,17 @@ impl Client {
         }
     }
 
-    /// Sends an event to this client's tasks that have the given tags, such as `json!({"order": "7"})`. Returns the
-    /// number of recipients.
+    /// Sends an event to this client's tasks that have the given tags, such as
+    /// `json!({"order": "7"})`. Returns the number of recipients.
     ///
-    /// Only tasks that are unfinished or waiting for a retry receive the event. If a task rejects the event, the
-    /// call continues with the remaining tasks and then returns an error.
+    /// Only tasks that are unfinished or waiting for a retry receive the event. If a task rejects
+    /// the event, the call continues with the remaining tasks and then returns an error.
     pub async fn notify(&self, tags: Value, name: &str, body: impl Serialize) -> Result<u64> {
         self.notify_with_key(tags, name, body, "").await
     }
 
-    /// Like [`Self::notify`], but safe to repeat. A task ignores an event if it already received an event with the
-    /// same name and key.
+    /// Like [`Self::notify`], but safe to repeat. A task ignores an event if it already received an
+    /// event with the same name and key.
     pub async fn notify_with_key(
         &self,
         tags: Value,
@@ -135,9 +139,11 @@ impl Client {
                 break;
             }
         }
+
         let Some(first) = refused.first() else {
             return Ok(count);
         };
+
         let why = text(&first["message"]);
         let message = format!(
             "{count} tasks received the event, but {} rejected it: {why}",

@@ -24,7 +24,8 @@ pub struct Submission<Output = Value> {
     deal: Option<String>,
     files: Vec<File>,
     conversation: Option<String>,
-    /// Whether the input is a value of the handler's type, even if it looks like a text or a message.
+    /// Whether the input is a value of the handler's type, even if it looks like a text or a
+    /// message.
     is_typed: bool,
     is_instruction: bool,
     output: PhantomData<fn() -> Output>,
@@ -68,6 +69,7 @@ impl<Output> Submission<Output> {
             is_instruction,
             ..
         } = self;
+
         Submission {
             api,
             input,
@@ -192,7 +194,8 @@ impl Submission {
         Ok(body)
     }
 
-    /// A schedule's task. A run has no random key, and is no part of the trace that has declared it.
+    /// A schedule's task. A run has no random key, and is no part of the trace that has declared
+    /// it.
     pub(crate) fn into_scheduled(mut self, may_be_turn: bool) -> Result<Value> {
         if may_be_turn {
             let has_options = !self.fields["options"].is_null();
@@ -213,6 +216,7 @@ impl Submission {
                  not need it when the target is a deal";
             return Err(Error::coded("invalid_payload", message).into_fatal());
         }
+
         let is_turn = self.conversation.is_some() || self.is_instruction;
         let mut body = self.fields;
         let mut input = match self.input? {
@@ -224,6 +228,7 @@ impl Submission {
             Value::String(text) => json!({ "text": text }),
             other => other,
         };
+
         if is_turn {
             let is_text = input["text"].is_string()
                 && input.as_object().is_some_and(|fields| fields.len() == 1);
@@ -238,9 +243,11 @@ impl Submission {
             )?;
             return Ok(body);
         }
+
         if !self.is_typed {
             input = input_with(input, &self.files)?;
         }
+
         if (input.is_object() || input.is_null())
             && let Some(options) = body
                 .as_object_mut()
@@ -248,6 +255,7 @@ impl Submission {
         {
             input["options"] = options;
         }
+
         body["input"] = input;
         Ok(body)
     }

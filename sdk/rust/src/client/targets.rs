@@ -7,8 +7,8 @@ use super::api::{Api, escaped};
 use super::text;
 use crate::error::{Error, Result};
 
-/// A signed price agreement that is valid for one task. Pass the deal as the [`Target`] of a task to hire the agent
-/// at the agreed price.
+/// A signed price agreement that is valid for one task. Pass the deal as the [`Target`] of a task
+/// to hire the agent at the agreed price.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Deal {
@@ -43,7 +43,8 @@ impl Target {
         }
     }
 
-    /// What a replay recognises it by. For a plain name this is the name, as in the records of earlier releases.
+    /// What a replay recognises it by. For a plain name this is the name, as in the records of
+    /// earlier releases.
     pub(crate) fn key(&self) -> String {
         let qualifiers = self.capability.iter().chain(&self.agreement);
         qualifiers.fold(self.name.clone(), |key, qualifier| {
@@ -76,6 +77,7 @@ impl From<&Deal> for Target {
             capability,
             ..
         } = deal.clone();
+
         Self {
             name: provider_agent_id,
             capability,
@@ -100,11 +102,13 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
     if is_id(name) {
         return Ok(name.to_ascii_lowercase());
     }
+
     if !is_did(name) {
         let message =
             format!("'{name}' is not an agent: pass an agent id, a DID or a result of discover()");
         return Err(Error::coded("invalid_payload", message).into_fatal());
     }
+
     match api.get(&format!("/api/v1/agents/{}", escaped(name))).await {
         Ok(agent) => Ok(text(&agent["id"]).to_owned()),
         Err(error) if error.code() == Some("not_found") => {
@@ -114,7 +118,8 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
     }
 }
 
-/// Replaces a DID in a task's request with its agent's id. Call it only before sending, since a replay must not depend on it.
+/// Replaces a DID in a task's request with its agent's id. Call it only before sending, since a
+/// replay must not depend on it.
 pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
     if let Some(did) = request["provider_agent_id"]
         .as_str()

@@ -24,8 +24,8 @@ const AFTER_ALL_CHUNKS: u64 = (1 << 53) - 1;
 pub struct TaskHandle<Output = Value> {
     /// The id of the task.
     pub id: String,
-    /// True if a task with the same idempotency `key` already existed. In that case, the handle refers to the
-    /// existing task.
+    /// True if a task with the same idempotency `key` already existed. In that case, the handle
+    /// refers to the existing task.
     pub existed: bool,
     pub(super) api: Arc<Api>,
     pub(super) output: PhantomData<fn() -> Output>,
@@ -60,8 +60,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         }
     }
 
-    /// Waits for the task to end, and returns the handler's result. If the task fails, the error code is the `type`
-    /// of the task's error.
+    /// Waits for the task to end, and returns the handler's result. If the task fails, the error
+    /// code is the `type` of the task's error.
     pub async fn result(&self) -> Result<Output> {
         let mut events = EventStream::new(self.api.clone(), &self.id, AFTER_ALL_CHUNKS);
         loop {
@@ -91,8 +91,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         self.post("/answers", json!({ "answers": [answer] })).await
     }
 
-    /// Sends a steering message, which is additional user input for a running task. If the task has unanswered
-    /// `ask` questions, the text answers the first question instead.
+    /// Sends a steering message, which is additional user input for a running task. If the task has
+    /// unanswered `ask` questions, the text answers the first question instead.
     pub async fn send(&self, text: &str) -> Result {
         self.post(
             "/messages",
@@ -106,8 +106,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         self.notify_with_key(name, body, "").await
     }
 
-    /// Like [`Self::notify`], but safe to repeat. A task ignores an event if it already received an event with the
-    /// same name and key.
+    /// Like [`Self::notify`], but safe to repeat. A task ignores an event if it already received an
+    /// event with the same name and key.
     pub async fn notify_with_key(&self, name: &str, body: impl Serialize, key: &str) -> Result {
         let request = event_request(name, body, key)?;
         self.post("/events", request).await
@@ -119,8 +119,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
             .await
     }
 
-    /// Like [`Self::cancel`], but also cancels background tasks that were started by children that have already
-    /// completed.
+    /// Like [`Self::cancel`], but also cancels background tasks that were started by children that
+    /// have already completed.
     pub async fn cancel_with_descendants(&self) -> Result {
         self.post(
             "/cancel",
@@ -129,13 +129,14 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         .await
     }
 
-    /// Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
+    /// Retries a failed or cancelled task as a new task, which reuses the results of completed
+    /// steps.
     pub async fn retry(&self) -> Result<Self> {
         self.retry_from(Value::Null).await
     }
 
-    /// Like [`Self::retry`], but runs again from an earlier step. Pass the name or number of the step, or `"start"`
-    /// to repeat all steps.
+    /// Like [`Self::retry`], but runs again from an earlier step. Pass the name or number of the
+    /// step, or `"start"` to repeat all steps.
     pub async fn retry_from(&self, step: impl Into<Value>) -> Result<Self> {
         let body = json!({ "from": step.into(), "idempotency_key": random_key() });
         let task = self.api.post(&task_path(&self.id, "/retry"), &body).await?;
@@ -146,8 +147,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         })
     }
 
-    /// Returns the steps, questions, calls and sleeps that the task has recorded so far. Their results are not
-    /// included.
+    /// Returns the steps, questions, calls and sleeps that the task has recorded so far. Their
+    /// results are not included.
     pub async fn steps(&self) -> Result<Vec<Value>> {
         self.api
             .list(&task_path(&self.id, "/steps?limit=100"))
@@ -181,16 +182,17 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
 
 /// A stream of a task's output parts. Each part has a sequence number, `seq`.
 ///
-/// If you receive `{"type": "restart", "keep_seq": n}`, discard the earlier parts whose `seq` is greater than n.
-/// Keep any `wait` and `answer` parts. If the part has `"restored": true`, the server was restored from a backup,
-/// and you must discard all earlier parts.
+/// If you receive `{"type": "restart", "keep_seq": n}`, discard the earlier parts whose `seq` is
+/// greater than n. Keep any `wait` and `answer` parts. If the part has `"restored": true`, the
+/// server was restored from a backup, and you must discard all earlier parts.
 pub struct Parts {
     events: EventStream,
     reader: PartReader,
 }
 
 impl Parts {
-    /// Returns the next part, or `None` after the task has completed. Returns an error if the task fails.
+    /// Returns the next part, or `None` after the task has completed. Returns an error if the task
+    /// fails.
     pub async fn next(&mut self) -> Result<Option<Value>> {
         while self.reader.ready.is_empty() {
             if let Some(end) = &self.reader.end {
@@ -208,7 +210,8 @@ struct PartReader {
     yielded_seq: u64,
     /// The first chunk of the answer's text that has not been taken back.
     first_text_seq: Option<u64>,
-    /// Stored parts are held back until all are read, since a restart among them may take some back.
+    /// Stored parts are held back until all are read, since a restart among them may take some
+    /// back.
     held: Vec<Value>,
     ready: VecDeque<Value>,
     end: Option<Result>,
@@ -278,6 +281,7 @@ impl PartReader {
         if is_answer_text(&part) {
             self.first_text_seq.get_or_insert(seq);
         }
+
         self.held.push(part);
         if seq >= self.stored_seq {
             self.ready.extend(self.held.drain(..));
@@ -295,14 +299,15 @@ pub struct TextStream {
 impl TextStream {
     /// Returns the next piece of text.
     ///
-    /// The error code `restarted` means that a new attempt of the task restarted the output. In that case,
-    /// discard the text received so far and open a new stream.
+    /// The error code `restarted` means that a new attempt of the task restarted the output. In
+    /// that case, discard the text received so far and open a new stream.
     pub async fn next(&mut self) -> Result<Option<String>> {
         while let Some(part) = self.parts.next().await? {
             if is_answer_text(&part) {
                 self.text_seq = number(&part["seq"]);
                 return Ok(Some(text(&part["text"]).to_owned()));
             }
+
             if part["type"] == "restart" && self.text_seq > number(&part["keep_seq"]) {
                 return Err(Error::coded(
                     "restarted",
@@ -311,6 +316,7 @@ impl TextStream {
                 ));
             }
         }
+
         Ok(None)
     }
 }

@@ -73,6 +73,7 @@ impl<'a> Transfers<'a> {
                     format!("{} cannot be written: {error}", path.display()),
                 )
             };
+
             let mut pieces = self.read_stream(file).await?;
             let unfinished = Temporary::beside(path).await.map_err(unwritable)?;
             while let Some(piece) = pieces.next().await? {
@@ -87,6 +88,7 @@ impl<'a> Transfers<'a> {
         if file.id.is_none() && ["data:", "http://", "https://"].iter().any(has_scheme) {
             return Ok(file.url.clone());
         }
+
         let body =
             json!({ "expires_in_ms": u64::try_from(expires_in.as_millis()).unwrap_or(u64::MAX) });
         let signed = self
@@ -130,8 +132,8 @@ impl Client {
         }
     }
 
-    /// Uploads a file that you can attach to a task or include in its input. The file expires after one day if no
-    /// task uses it.
+    /// Uploads a file that you can attach to a task or include in its input. The file expires after
+    /// one day if no task uses it.
     pub async fn upload(&self, upload: Upload) -> Result<File> {
         self.transfers().upload(upload).await
     }
@@ -146,13 +148,14 @@ impl Client {
         self.transfers().read_stream(file).await
     }
 
-    /// Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file.
+    /// Downloads a file to `path`. The write is atomic, so a failed download does not leave a
+    /// partial file.
     pub async fn download(&self, file: &File, path: impl AsRef<Path>) -> Result {
         self.transfers().download(file, path.as_ref()).await
     }
 
-    /// Returns a signed URL for downloading the file without a key. The URL is valid for one hour. If the file is
-    /// not stored in Muster, its URL is returned unchanged.
+    /// Returns a signed URL for downloading the file without a key. The URL is valid for one hour.
+    /// If the file is not stored in Muster, its URL is returned unchanged.
     pub async fn file_url(&self, file: &File) -> Result<String> {
         self.file_url_for(file, URL_LIFETIME).await
     }

@@ -43,7 +43,8 @@ impl Upload {
         }
     }
 
-    /// Creates an upload from a file on disk, using the same file name. The file is read during the upload.
+    /// Creates an upload from a file on disk, using the same file name. The file is read during the
+    /// upload.
     pub fn path(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         let name = path
@@ -51,6 +52,7 @@ impl Upload {
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
+
         Self {
             data: Data::Path(path),
             name,
@@ -58,8 +60,8 @@ impl Upload {
         }
     }
 
-    /// Creates an upload from a reader. The data is first copied to a temporary file, so that the upload can be
-    /// retried.
+    /// Creates an upload from a reader. The data is first copied to a temporary file, so that the
+    /// upload can be retried.
     pub fn stream(name: &str, reader: impl AsyncRead + Send + 'static) -> Self {
         Self {
             data: Data::Stream(Box::pin(reader)),
@@ -99,6 +101,7 @@ impl Upload {
                 ),
             ));
         }
+
         let (source, size, temporary) = match data {
             Data::Bytes(bytes) => (Source::Bytes(bytes.clone()), bytes.len() as u64, None),
             Data::Path(path) => {
@@ -113,6 +116,7 @@ impl Upload {
                 (Source::File(temporary.file.clone()), size, Some(temporary))
             }
         };
+
         Ok(Content {
             name,
             media_type,
@@ -203,6 +207,7 @@ impl Reading {
         if length == 0 {
             return Ok(None);
         }
+
         let read = match &self.source {
             Source::Bytes(bytes) => {
                 Ok(bytes.slice(self.start as usize..self.start as usize + length))

@@ -8,7 +8,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// Answers with the number of the connection. It hangs up on the second request of each, and counts the requests.
+/// Answers with the number of the connection. It hangs up on the second request of each, and counts
+/// the requests.
 async fn hanging_up() -> (Uri, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/", listener.local_addr().unwrap())
@@ -26,6 +27,7 @@ async fn hanging_up() -> (Uri, Arc<AtomicUsize>) {
                     .unwrap()
                     .is_some_and(|line| !line.is_empty())
                 {}
+
                 counted.fetch_add(1, Ordering::Relaxed);
                 if is_answered {
                     let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{number}");
@@ -55,6 +57,7 @@ async fn ask(connector: &Connector, method: Method, uri: &Uri) -> io::Result<Byt
         .await
         .unwrap()
         .to_bytes();
+
     // The connection's own task has to run before the connection is free.
     for _ in 0..10 {
         tokio::task::yield_now().await;
@@ -147,6 +150,7 @@ async fn a_get_that_fails_on_a_new_connection_is_not_repeated() {
             .is_some_and(|line| !line.is_empty())
         {}
     });
+
     let error = ask(&Connector::new(RootCertStore::empty()), Method::GET, &uri)
         .await
         .unwrap_err();

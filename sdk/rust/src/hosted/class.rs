@@ -20,7 +20,8 @@ pub enum Access {
     /// Clients must present a Muster key, token or session. The agent receives their identity as a
     /// [`Caller`](crate::Caller).
     Credential,
-    /// Like `Credential`, but the credential must belong to the owner of the class or to one of the owner's agents.
+    /// Like `Credential`, but the credential must belong to the owner of the class or to one of the
+    /// owner's agents.
     Owner,
 }
 
@@ -29,20 +30,21 @@ pub enum Access {
 pub struct Options {
     /// Controls what happens if a host dies while it handles a message.
     ///
-    /// If true, Muster delivers the message again to the next host. By default, Muster closes the sender's
-    /// connection with code 1012.
+    /// If true, Muster delivers the message again to the next host. By default, Muster closes the
+    /// sender's connection with code 1012.
     pub again: bool,
-    /// If true, every text frame is passed to `on_message`, and Muster sends no protocol frames to clients.
+    /// If true, every text frame is passed to `on_message`, and Muster sends no protocol frames to
+    /// clients.
     pub raw: bool,
     /// Whether the instance name is sent to clients when they connect. The default is true.
     pub identity: bool,
     /// Who may connect and send requests.
     pub access: Access,
-    /// The name of the instance that receives the tasks and notices for the host's agent account. Only one class in
-    /// a host can set this option.
+    /// The name of the instance that receives the tasks and notices for the host's agent account.
+    /// Only one class in a host can set this option.
     pub marketplace: Option<String>,
-    /// The maximum number of queued tasks that the instance handles at the same time. The default is 10. Set it to
-    /// 0 if the agent does not implement `on_task`.
+    /// The maximum number of queued tasks that the instance handles at the same time. The default
+    /// is 10. Set it to 0 if the agent does not implement `on_task`.
     pub task_slots: usize,
     /// How long an idle instance stays in memory. The default is 30 seconds.
     pub sleep_after: Duration,
@@ -83,6 +85,7 @@ impl Class {
             Duration::from_millis(10),
             Duration::from_secs(u32::MAX.into()),
         );
+
         let start: Box<Start> = Box::new(move |start, outlet, inbox| {
             Box::pin(instance::run(
                 make.clone(),
@@ -92,6 +95,7 @@ impl Class {
                 inbox,
             ))
         });
+
         Self {
             name: kebab_case(name),
             start,
@@ -114,6 +118,7 @@ impl Class {
             Access::Credential => "credential",
             Access::Owner => "owner",
         };
+
         let mut entry = json!({ "class": self.name, "again": again, "raw": raw, "identity": identity, "access": access });
         if let Some(instance) = marketplace {
             entry["marketplace"] = json!(instance);
@@ -128,6 +133,7 @@ fn kebab_case(name: &str) -> String {
     if name == name.to_uppercase() && name != name.to_lowercase() {
         return name.to_lowercase().replace('_', "-");
     }
+
     let mut kebab = String::new();
     for letter in name.chars() {
         if letter.is_ascii_uppercase() && !kebab.is_empty() {
@@ -139,6 +145,7 @@ fn kebab_case(name: &str) -> String {
             letter.to_ascii_lowercase()
         });
     }
+
     kebab.strip_suffix('-').unwrap_or(&kebab).to_owned()
 }
 

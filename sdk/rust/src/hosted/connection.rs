@@ -1,4 +1,5 @@
-//! A client, as an agent's code sees it. The socket is Muster's: it stays open whatever becomes of this process.
+//! A client, as an agent's code sees it. The socket is Muster's: it stays open whatever becomes of
+//! this process.
 
 use std::fmt;
 use std::sync::Arc;
@@ -101,14 +102,15 @@ struct Status {
 }
 
 impl Status {
-    /// Muster greets a client at the first `connection` frame, so changes wait until it is admitted and has its id as a tag.
+    /// Muster greets a client at the first `connection` frame, so changes wait until it is admitted
+    /// and has its id as a tag.
     fn sends_changes(&self) -> bool {
         self.open && !self.admission.tags.is_empty()
     }
 }
 
-/// The connection of one client. Clones refer to the same connection. Its tags, flags and state are preserved when
-/// the instance sleeps or its host dies.
+/// The connection of one client. Clones refer to the same connection. Its tags, flags and state are
+/// preserved when the instance sleeps or its host dies.
 #[derive(Clone)]
 pub struct Connection(Arc<Inner>);
 
@@ -124,6 +126,7 @@ impl Connection {
             protocol,
             caller,
         } = listed;
+
         let status = Mutex::new(Status {
             admission: Admission {
                 tags,
@@ -133,6 +136,7 @@ impl Connection {
             state,
             open: true,
         });
+
         Self(Arc::new(Inner {
             outlet,
             number: c,
@@ -143,8 +147,8 @@ impl Connection {
         }))
     }
 
-    /// Returns the connection id. The client chooses this id, so it may not be unique. Do not use it for
-    /// authentication.
+    /// Returns the connection id. The client chooses this id, so it may not be unique. Do not use
+    /// it for authentication.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.0.id
@@ -168,8 +172,8 @@ impl Connection {
         self.0.status.lock().admission.tags.clone()
     }
 
-    /// Returns whether `admit` assigned this tag to the connection. The connection id never matches, because the
-    /// client chooses it.
+    /// Returns whether `admit` assigned this tag to the connection. The connection id never
+    /// matches, because the client chooses it.
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
         self.0
@@ -211,7 +215,8 @@ impl Connection {
         }
     }
 
-    /// Like [`Connection::try_send`], but an error goes to [`Agent::on_error`](crate::Agent::on_error).
+    /// Like [`Connection::try_send`], but an error goes to
+    /// [`Agent::on_error`](crate::Agent::on_error).
     pub fn send(&self, message: impl Into<Message>) {
         if let Err(error) = self.try_send(message) {
             self.0.outlet.post(Input::Job(
@@ -225,7 +230,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Fails if the message is too large, the host's send buffer is full, or the instance has stopped.
+    /// Fails if the message is too large, the host's send buffer is full, or the instance has
+    /// stopped.
     pub fn try_send(&self, message: impl Into<Message>) -> Result {
         if !self.is_open() {
             return Ok(());
@@ -236,8 +242,8 @@ impl Connection {
         )
     }
 
-    /// Closes the connection. An invalid close code is replaced with 1011, and the reason is truncated to 123
-    /// bytes.
+    /// Closes the connection. An invalid close code is replaced with 1011, and the reason is
+    /// truncated to 123 bytes.
     pub fn close(&self, code: u16, reason: &str) {
         if self.mark_closed() {
             let code = if matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) {
@@ -267,7 +273,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Fails if the value is larger than 16 KiB or cannot be serialized, or if the instance has stopped.
+    /// Fails if the value is larger than 16 KiB or cannot be serialized, or if the instance has
+    /// stopped.
     pub fn set_state(&self, state: impl Serialize) -> Result {
         let state = Json::of(&state)?;
         limits::check(
@@ -275,12 +282,14 @@ impl Connection {
             state.text().len(),
             CONNECTION_STATE_BYTES_MAX,
         )?;
+
         let mut status = self.0.status.lock();
         if status.sends_changes() {
             self.0
                 .outlet
                 .send(self.frame("connection").json("state", &state))?;
         }
+
         status.state = state;
         Ok(())
     }
@@ -306,6 +315,7 @@ impl Connection {
                 "a connection can have at most nine tags, each with 1 to 256 characters",
             ));
         }
+
         let mut status = self.0.status.lock();
         if status.open {
             let frame = self
@@ -315,6 +325,7 @@ impl Connection {
                 .with("protocol", protocol);
             self.0.outlet.notify(frame.json("state", &status.state));
         }
+
         status.admission = admission;
         Ok(())
     }

@@ -24,7 +24,8 @@ pub struct Shared<A: Agent> {
     /// Weak, because an agent may keep a context.
     pub agent: Weak<A>,
     pub state: Mutex<Arc<A::State>>,
-    /// One lock for state and database, so that either may be changed inside a change of the other without a deadlock.
+    /// One lock for state and database, so that either may be changed inside a change of the other
+    /// without a deadlock.
     pub writing: ReentrantMutex<Writing>,
     pub connections: Mutex<BTreeMap<u64, Connection>>,
     outlet: Arc<Outlet>,
@@ -51,8 +52,8 @@ pub struct Cause {
     pub again: bool,
 }
 
-/// Gives a hook access to its instance. You can move clones to other Tokio tasks. After the instance has stopped on
-/// this host, all writes and sends through the context fail.
+/// Gives a hook access to its instance. You can move clones to other Tokio tasks. After the
+/// instance has stopped on this host, all writes and sends through the context fail.
 pub struct Context<A: Agent> {
     pub(crate) shared: Arc<Shared<A>>,
     pub(crate) cause: Cause,
@@ -77,7 +78,8 @@ impl<A: Agent> Context<A> {
         &self.shared.name
     }
 
-    /// Returns the props that the caller set with [`Remote::props`] when it woke the instance, if any.
+    /// Returns the props that the caller set with [`Remote::props`] when it woke the instance, if
+    /// any.
     ///
     /// # Errors
     ///
@@ -92,7 +94,8 @@ impl<A: Agent> Context<A> {
         self.cause.connection.as_ref()
     }
 
-    /// Returns the identity of the client that caused this event, if the class requires a credential.
+    /// Returns the identity of the client that caused this event, if the class requires a
+    /// credential.
     #[must_use]
     pub fn caller(&self) -> Option<&Caller> {
         self.cause
@@ -107,8 +110,8 @@ impl<A: Agent> Context<A> {
         self.cause.from.as_deref().filter(|from| !from.is_empty())
     }
 
-    /// Returns whether this event is being redelivered. An earlier run of the instance may have partly handled the
-    /// event.
+    /// Returns whether this event is being redelivered. An earlier run of the instance may have
+    /// partly handled the event.
     #[must_use]
     pub const fn is_again(&self) -> bool {
         self.cause.again
@@ -126,8 +129,8 @@ impl<A: Agent> Context<A> {
         self.connections_where(|connection| connection.has_tag(tag))
     }
 
-    /// Returns the open connections with this id. After a client reconnects, there can be two connections until
-    /// Muster detects that the old connection is dead.
+    /// Returns the open connections with this id. After a client reconnects, there can be two
+    /// connections until Muster detects that the old connection is dead.
     #[must_use]
     pub fn connections_with_id(&self, id: &str) -> Vec<Connection> {
         self.connections_where(|connection| connection.id() == id)
@@ -159,13 +162,14 @@ impl<A: Agent> Context<A> {
         )
     }
 
-    /// Waits until Muster has caught up with the data that this host sent. If you keep sending without waiting,
-    /// sends fail when 64 MiB are buffered.
+    /// Waits until Muster has caught up with the data that this host sent. If you keep sending
+    /// without waiting, sends fail when 64 MiB are buffered.
     pub async fn ready(&self) {
         self.outlet().link.wait_for_room().await;
     }
 
-    /// Returns a handle for an instance of any class in the same account. The instance can run on any host.
+    /// Returns a handle for an instance of any class in the same account. The instance can run on
+    /// any host.
     pub fn agent(&self, class: &str, name: &str) -> Remote {
         Remote::new(
             Route::Instance(self.outlet().clone()),
@@ -177,9 +181,9 @@ impl<A: Agent> Context<A> {
 
     /// Runs background work that continues after this hook returns.
     ///
-    /// The work keeps the instance in memory, and has a few seconds to finish when the instance stops. Errors are
-    /// passed to `on_error`. The work is lost if the host dies, so use [`Context::queue`] for work that must
-    /// survive a crash.
+    /// The work keeps the instance in memory, and has a few seconds to finish when the instance
+    /// stops. Errors are passed to `on_error`. The work is lost if the host dies, so use
+    /// [`Context::queue`] for work that must survive a crash.
     pub fn spawn(&self, work: impl Future<Output = Result> + Send + 'static) {
         self.outlet()
             .post(Input::Job(self.cause.connection.clone(), Box::pin(work)));
@@ -190,12 +194,14 @@ impl<A: Agent> Context<A> {
         KeepAlive::new(self.outlet().clone())
     }
 
-    /// Waits until the instance is asked to stop. Use this method to end long-running work gracefully.
+    /// Waits until the instance is asked to stop. Use this method to end long-running work
+    /// gracefully.
     pub async fn stopping(&self) {
         self.outlet().stopping.cancelled().await;
     }
 
-    /// Waits until the current call, request or task is cancelled, or until the instance has stopped.
+    /// Waits until the current call, request or task is cancelled, or until the instance has
+    /// stopped.
     pub async fn cancelled(&self) {
         self.cancellation().cancelled().await;
     }
@@ -206,8 +212,8 @@ impl<A: Agent> Context<A> {
         self.cancellation().is_cancelled()
     }
 
-    /// Deletes the state, database and timers of the instance. Then closes its connections with code 1001 and stops
-    /// it.
+    /// Deletes the state, database and timers of the instance. Then closes its connections with
+    /// code 1001 and stops it.
     ///
     /// # Errors
     ///
@@ -236,6 +242,7 @@ impl<A: Agent> Context<A> {
             name: take(&mut start.name),
             props: take(&mut start.props),
         };
+
         let context = Self {
             shared: Arc::new(shared),
             cause: Cause::default(),

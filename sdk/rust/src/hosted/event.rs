@@ -41,6 +41,7 @@ pub fn connection_of<A: Agent>(context: &Context<A>, frame: &Incoming) -> Option
     if frame.t == "closed" {
         return context.remove_connection(c);
     }
+
     if frame.t == "connect" {
         let id = frame.id.clone();
         let url = frame.url.clone();
@@ -53,6 +54,7 @@ pub fn connection_of<A: Agent>(context: &Context<A>, frame: &Incoming) -> Option
             ..Listed::default()
         }]);
     }
+
     // What a client had sent before the code closed it is not for the code any more.
     context
         .shared
@@ -74,6 +76,7 @@ pub async fn handle<A: Agent>(
     let Err(error) = done.and_then(|done| outlet.send_control(done)) else {
         return;
     };
+
     let (told, is_reported) = match frame.t.as_str() {
         "call" | "task" => (error.public_text(), false),
         "write" if context.connection().is_some_and(Connection::is_readonly) => (READONLY, false),
@@ -184,6 +187,7 @@ async fn run_hook<A: Agent>(
             ));
         }
     }
+
     Ok(done)
 }
 

@@ -13,8 +13,9 @@ use super::http::Headers;
 use super::message::Message;
 use crate::error::Result;
 
-/// JSON that stays unparsed until a handler wants it, so that what a client made up (`1e999`, a thousand nested lists) fails
-/// that handler and not the link. Unlike `Option`, it tells `null` from absent.
+/// JSON that stays unparsed until a handler wants it, so that what a client made up (`1e999`, a
+/// thousand nested lists) fails that handler and not the link. Unlike `Option`, it tells `null`
+/// from absent.
 #[derive(Clone, Debug, Default)]
 pub struct Json(Option<Box<RawValue>>);
 
@@ -56,8 +57,8 @@ pub struct Listed {
     pub caller: Option<Caller>,
 }
 
-/// Any frame from Muster. It is flat because serde's tagged enums can read neither raw values nor, with `arbitrary_precision`,
-/// numbers.
+/// Any frame from Muster. It is flat because serde's tagged enums can read neither raw values nor,
+/// with `arbitrary_precision`, numbers.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Incoming {
@@ -112,7 +113,8 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// A frame of a later version may use a known field for something else. It comes back without a `t`, as an unknown frame.
+    /// A frame of a later version may use a known field for something else. It comes back without a
+    /// `t`, as an unknown frame.
     pub fn read(text: &[u8]) -> Result<Box<Self>> {
         #[derive(Deserialize)]
         struct Address {
@@ -144,7 +146,8 @@ impl Incoming {
     }
 }
 
-/// A frame for Muster, written field by field. A value that cannot be serialized shows in [`Outgoing::finish`].
+/// A frame for Muster, written field by field. A value that cannot be serialized shows in
+/// [`Outgoing::finish`].
 #[must_use]
 pub struct Outgoing {
     text: Vec<u8>,
@@ -221,6 +224,7 @@ mod tests {
                 .state
                 .is_present()
         );
+
         assert!(
             !Incoming::read(br#"{"t":"start"}"#)
                 .unwrap()

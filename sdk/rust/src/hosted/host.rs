@@ -48,8 +48,8 @@ pub struct Host {
 impl Host {
     /// Creates a host for the server at `url`, which can use `http`, `https`, `ws` or `wss`.
     ///
-    /// `key` must be an agent key with the scopes `connect` and `write`. TLS connections trust the system
-    /// certificates, or the certificates in `SSL_CERT_FILE`.
+    /// `key` must be an agent key with the scopes `connect` and `write`. TLS connections trust the
+    /// system certificates, or the certificates in `SSL_CERT_FILE`.
     ///
     /// # Errors
     ///
@@ -58,8 +58,8 @@ impl Host {
         Ok(Self::of(HttpClient::checked(url, key)?))
     }
 
-    /// Like [`Host::new`], but for a key that changes. The host calls `key` for each connection, and calls it again
-    /// if the server rejects the key.
+    /// Like [`Host::new`], but for a key that changes. The host calls `key` for each connection,
+    /// and calls it again if the server rejects the key.
     ///
     /// # Errors
     ///
@@ -81,7 +81,8 @@ impl Host {
         }
     }
 
-    /// Creates a host from `MUSTER_KEY` and `MUSTER_URL`. The default URL is `http://127.0.0.1:4000`.
+    /// Creates a host from `MUSTER_KEY` and `MUSTER_URL`. The default URL is
+    /// `http://127.0.0.1:4000`.
     ///
     /// # Errors
     ///
@@ -101,8 +102,8 @@ impl Host {
         )
     }
 
-    /// Registers a class. For example, `ChatAgent` is served at `/agents/chat-agent/{name}`. Each time an instance
-    /// wakes, `make` is called with the instance name.
+    /// Registers a class. For example, `ChatAgent` is served at `/agents/chat-agent/{name}`. Each
+    /// time an instance wakes, `make` is called with the instance name.
     pub fn class<A: Agent>(
         self,
         name: &str,
@@ -122,28 +123,29 @@ impl Host {
         self
     }
 
-    /// Sets the maximum number of instances that this host keeps in memory, from 1 to 10,000. The default is
-    /// 10,000.
+    /// Sets the maximum number of instances that this host keeps in memory, from 1 to 10,000. The
+    /// default is 10,000.
     pub fn slots(mut self, slots: usize) -> Self {
         self.slots = slots.clamp(1, SLOTS_MAX);
         self
     }
 
-    /// Sets the function that receives the host's log. The log reports the start and end of sessions, and errors
-    /// that `on_error` did not handle.
+    /// Sets the function that receives the host's log. The log reports the start and end of
+    /// sessions, and errors that `on_error` did not handle.
     pub fn log(mut self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.log = Some(Arc::new(log));
         self
     }
 
-    /// Returns a handle for calling agents from outside an instance. Calls are sent after the host has started.
+    /// Returns a handle for calling agents from outside an instance. Calls are sent after the host
+    /// has started.
     #[must_use]
     pub fn agents(&self) -> Agents {
         self.agents.clone()
     }
 
-    /// Runs the host until the process receives SIGTERM or Ctrl-C, and then shuts down gracefully. Logs to standard
-    /// error by default.
+    /// Runs the host until the process receives SIGTERM or Ctrl-C, and then shuts down gracefully.
+    /// Logs to standard error by default.
     ///
     /// # Errors
     ///
@@ -157,6 +159,7 @@ impl Host {
             ended = running.ended() => return ended,
             () = signals.next() => {}
         }
+
         tokio::select! {
             drained = running.drain() => drained,
             () = signals.next() => Err(Error::new("the host was interrupted by a second stop signal before it had finished its current \
@@ -166,8 +169,8 @@ impl Host {
 
     /// Starts the host in the background, and returns when Muster has accepted the classes.
     ///
-    /// This method does not install signal handlers or print anything. It keeps retrying while Muster is
-    /// unreachable. Drop the future to stop retrying.
+    /// This method does not install signal handlers or print anything. It keeps retrying while
+    /// Muster is unreachable. Drop the future to stop retrying.
     ///
     /// # Errors
     ///
@@ -188,6 +191,7 @@ impl Host {
             log,
             agents,
         } = self;
+
         let mut names = HashSet::new();
         if let Some(twice) = classes.iter().find(|class| !names.insert(&class.name)) {
             return Err(Error::new(format_args!(
@@ -195,6 +199,7 @@ impl Host {
                 twice.name
             )));
         }
+
         let log = log.unwrap_or_else(|| Arc::new(|_| ()));
         let (ready, is_ready) = watch::channel(false);
         let drain = CancellationToken::new();
@@ -207,6 +212,7 @@ impl Host {
             drain: drain.clone(),
             ready,
         };
+
         let task = AbortOnDropHandle::new(tokio::spawn(runner.run()));
         Ok((
             Running {
@@ -220,7 +226,8 @@ impl Host {
     }
 }
 
-/// A host that runs in the background. Dropping this value stops the host immediately, without a graceful shutdown.
+/// A host that runs in the background. Dropping this value stops the host immediately, without a
+/// graceful shutdown.
 #[must_use = "the host ends when this is dropped"]
 pub struct Running {
     task: AbortOnDropHandle<Result>,
@@ -251,12 +258,13 @@ impl Running {
         self.outcome.insert(outcome).clone()
     }
 
-    /// Waits for running handlers to finish, and then stops the host. Clients stay connected, and the instances
-    /// move to other hosts.
+    /// Waits for running handlers to finish, and then stops the host. Clients stay connected, and
+    /// the instances move to other hosts.
     ///
     /// # Errors
     ///
-    /// Fails if the shutdown takes more than a minute, and for the same reasons as [`Running::ended`].
+    /// Fails if the shutdown takes more than a minute, and for the same reasons as
+    /// [`Running::ended`].
     pub async fn drain(mut self) -> Result {
         self.drain.cancel();
         tokio::time::timeout(DRAIN_WITHIN, self.ended()).await.map_err(|_| {

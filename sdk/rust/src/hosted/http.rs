@@ -52,7 +52,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// Creates a request without headers, which you can pass to [`Remote::fetch`](crate::Remote::fetch).
+    /// Creates a request without headers, which you can pass to
+    /// [`Remote::fetch`](crate::Remote::fetch).
     #[must_use]
     pub fn new(method: &str, url: &str, body: impl Into<Bytes>) -> Self {
         Self {
@@ -139,8 +140,8 @@ impl Response {
 
     /// Creates a response with a streamed body.
     ///
-    /// The stream is polled only while it is less than 2 MiB ahead of the client. The stream is dropped if the
-    /// client disconnects. An error from the stream aborts the response.
+    /// The stream is polled only while it is less than 2 MiB ahead of the client. The stream is
+    /// dropped if the client disconnects. An error from the stream aborts the response.
     pub fn streamed<B: Into<Bytes>>(
         status: u16,
         parts: impl Stream<Item = Result<B>> + Send + 'static,
@@ -194,10 +195,12 @@ impl Response {
                 "a response cannot have the status {status}: use a status from 200 to 599"
             )));
         }
+
         for (name, value) in &headers {
             HeaderName::try_from(name)?;
             HeaderValue::try_from(value)?;
         }
+
         let with_head = |frame: Outgoing| frame.with("status", status).with("headers", &headers);
         let done = Outgoing::done(flow.event);
         let parts = match body {
@@ -207,6 +210,7 @@ impl Response {
             Body::Whole(body) => stream::iter([Ok(body)]).boxed(),
             Body::Streamed(parts) => parts,
         };
+
         flow.send(with_head(Outgoing::part(flow.event)))?;
         flow.cancelled
             .run_until_cancelled(send_parts(parts, flow))
@@ -244,6 +248,7 @@ mod tests {
             ["flag", "q", "x"].map(|name| request.query(name)),
             [Some(String::new()), Some("x ü+".into()), None]
         );
+
         assert_eq!(
             Request::new("GET", "https://muster.test?a=/b", "").path(),
             "/"

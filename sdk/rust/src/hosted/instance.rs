@@ -36,6 +36,7 @@ pub async fn run<A: Agent>(
             _ => {}
         }
     }
+
     let made = contain(async {
         let agent = Arc::new(make(&start.name));
         let context = Context::new(&agent, outlet.clone(), &mut start)?;
@@ -46,6 +47,7 @@ pub async fn run<A: Agent>(
             flows: HashMap::new(),
         })
     });
+
     match made.await {
         Ok(instance) => {
             drop(start);
@@ -82,7 +84,9 @@ impl<A: Agent> Instance<A> {
             async move { event::start(&*agent, &context).await }.boxed(),
         )
         .await;
-        // Fires when the instance may be idle enough to sleep, or, while it stops, when its handlers' time is up.
+
+        // Fires when the instance may be idle enough to sleep, or, while it stops, when its
+        // handlers' time is up.
         let mut alarm = pin!(sleep(sleep_after));
         let mut stopping = false;
         while !(outlet.ended.is_cancelled()
@@ -117,6 +121,7 @@ impl<A: Agent> Instance<A> {
                 }
             }
         }
+
         outlet.end(Outgoing::new("stopped"));
     }
 
@@ -146,6 +151,7 @@ impl<A: Agent> Instance<A> {
                     level: frame.level,
                     again: frame.again,
                 });
+
                 let agent = self.agent.clone();
                 self.begin(
                     Some(event),
@@ -157,7 +163,8 @@ impl<A: Agent> Instance<A> {
         }
     }
 
-    /// Runs a handler up to its first wait before the next event is looked at: that is what keeps their order.
+    /// Runs a handler up to its first wait before the next event is looked at: that is what keeps
+    /// their order.
     async fn begin(&mut self, event: Option<u64>, mut handler: BoxFuture<'static, ()>) {
         let first = std::future::poll_fn(|task| Poll::Ready(handler.as_mut().poll(task))).await;
         if first.is_ready() {

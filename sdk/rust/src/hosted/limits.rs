@@ -1,4 +1,5 @@
-//! A host's size limits. The host checks them first, because Muster ends the whole session over a frame that breaks one.
+//! A host's size limits. The host checks them first, because Muster ends the whole session over a
+//! frame that breaks one.
 
 use super::frame::Incoming;
 use crate::limits::MIB;

@@ -1,4 +1,5 @@
-//! One session's traffic, whichever socket carries it: frames are kept until acknowledged, and questions until answered.
+//! One session's traffic, whichever socket carries it: frames are kept until acknowledged, and
+//! questions until answered.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,8 @@ use crate::error::{Error, Result};
 
 const ACK_AFTER_FRAMES: u64 = 64;
 const ACK_AFTER_BYTES: usize = 1024 * 1024;
-/// A write ends with the frame that passes this, so that an `ack` never waits behind a whole window.
+/// A write ends with the frame that passes this, so that an `ack` never waits behind a whole
+/// window.
 const BATCH_BYTES: usize = 256 * 1024;
 
 #[derive(Default)]
@@ -97,6 +99,7 @@ impl Link {
             queue.bytes_since_ack = 0;
             batch.push(format!(r#"{{"t":"ack","got":{}}}"#, queue.got).into());
         }
+
         let enough = WINDOW_BYTES.min(queue.written_bytes + BATCH_BYTES);
         while queue.written_bytes < enough
             && let Some(frame) = queue.frames.get(queue.written).cloned()
@@ -105,6 +108,7 @@ impl Link {
             queue.written_bytes += frame.len();
             batch.push(frame);
         }
+
         batch
     }
 
@@ -139,6 +143,7 @@ impl Link {
                 "protocol error: Muster and this host disagree about how many messages the host has sent",
             )
         })?;
+
         let bytes: usize = queue.frames.drain(..count).map(|frame| frame.len()).sum();
         queue.acknowledged = got;
         queue.written -= count;
@@ -177,6 +182,7 @@ impl Link {
                 self.0.questions.lock().remove(&self.1);
             }
         }
+
         self.check_room()?;
         let number = self.last_question.fetch_add(1, Ordering::Relaxed) + 1;
         let (sender, answer) = oneshot::channel();

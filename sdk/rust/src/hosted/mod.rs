@@ -1,7 +1,8 @@
 //! Agents with state, and the host that runs them. The crate's root exports what is public here.
 //!
 //! # Layout
-//! * `host`, `class`, `session`, `link`, `frame`, `limits`: the process, and its connection to Muster
+//! * `host`, `class`, `session`, `link`, `frame`, `limits`: the process, and its connection to
+//!   Muster
 //! * `instance`, `event`, `outlet`: one start of an instance
 //! * the others: what an agent's code implements and calls
 

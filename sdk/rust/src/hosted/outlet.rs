@@ -57,6 +57,7 @@ impl Outlet {
             keep_alives: 0,
             held: None,
         });
+
         (
             Arc::new(Self {
                 link,
@@ -178,7 +179,8 @@ pub fn stopped() -> Error {
     )
 }
 
-/// A guard that keeps an instance in memory until the guard is dropped. It does not delay the shutdown of the host.
+/// A guard that keeps an instance in memory until the guard is dropped. It does not delay the
+/// shutdown of the host.
 #[must_use = "the instance may sleep as soon as this is dropped"]
 pub struct KeepAlive(Arc<Outlet>);
 

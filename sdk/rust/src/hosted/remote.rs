@@ -12,13 +12,14 @@ use super::link::Link;
 use super::outlet::Outlet;
 use crate::error::{Error, Result};
 
-/// A handle for calling agents from outside an instance, for example in a web handler. The handle stays valid when
-/// the host reconnects.
+/// A handle for calling agents from outside an instance, for example in a web handler. The handle
+/// stays valid when the host reconnects.
 #[derive(Clone)]
 pub struct Agents(Arc<Mutex<Arc<Link>>>);
 
 impl Agents {
-    /// Returns a handle for an instance of any class in the same account. The instance can run on any host.
+    /// Returns a handle for an instance of any class in the same account. The instance can run on
+    /// any host.
     pub fn get(&self, class: &str, name: &str) -> Remote {
         Remote::new(Route::Host(self.clone()), 1, class, name)
     }
@@ -43,8 +44,8 @@ pub enum Route {
     Host(Agents),
 }
 
-/// A handle for another instance. A call through the handle wakes the instance. Calls can be nested up to eight
-/// levels deep.
+/// A handle for another instance. A call through the handle wakes the instance. Calls can be nested
+/// up to eight levels deep.
 #[derive(Clone)]
 #[must_use]
 pub struct Remote {
@@ -66,7 +67,8 @@ impl Remote {
         }
     }
 
-    /// Sets the value that [`Context::props`](crate::Context::props) returns if this handle wakes the instance.
+    /// Sets the value that [`Context::props`](crate::Context::props) returns if this handle wakes
+    /// the instance.
     pub fn props(mut self, props: impl Serialize) -> Self {
         self.props = Json::of(&props);
         self
@@ -85,8 +87,8 @@ impl Remote {
     ///
     /// # Errors
     ///
-    /// Fails if the method fails or its result does not match the requested type. Also fails for the same reasons
-    /// as [`Remote::wake`].
+    /// Fails if the method fails or its result does not match the requested type. Also fails for
+    /// the same reasons as [`Remote::wake`].
     pub async fn call<T: DeserializeOwned>(&self, method: &str, args: impl Serialize) -> Result<T> {
         let question = Outgoing::ask("call").with("method", method);
         let args = Json::of(&args)?;
@@ -106,8 +108,8 @@ impl Remote {
     ///
     /// # Errors
     ///
-    /// Fails if the request is too large or the response is larger than 2 MiB. Also fails for the same reasons as
-    /// [`Remote::wake`].
+    /// Fails if the request is too large or the response is larger than 2 MiB. Also fails for the
+    /// same reasons as [`Remote::wake`].
     pub async fn fetch(&self, request: &Request) -> Result<Response> {
         let Request {
             method,
@@ -132,6 +134,7 @@ impl Remote {
             .with("name", &self.name)
             .with("level", self.level)
             .json("props", props);
+
         match &self.route {
             Route::Instance(outlet) => outlet.ask(question).await,
             Route::Host(agents) => {

@@ -5,13 +5,13 @@ use std::time::Duration;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 
-/// Calls `work` until it succeeds, passing the attempt number (starting at 1). The delay between attempts starts at
-/// 100 ms and doubles up to 3 s.
+/// Calls `work` until it succeeds, passing the attempt number (starting at 1). The delay between
+/// attempts starts at 100 ms and doubles up to 3 s.
 ///
 /// # Errors
 ///
-/// Returns the last error if all `attempts` fail. Returns an error immediately if `should_retry` returns false for
-/// it.
+/// Returns the last error if all `attempts` fail. Returns an error immediately if `should_retry`
+/// returns false for it.
 pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
     attempts: u32,
     should_retry: impl Fn(&E) -> bool,

@@ -71,7 +71,9 @@ impl Runner {
                     Box::pin(self.session(socket)).await
                 }
             };
-            // Also after a failed attempt, so that questions fail and do not pile up while Muster is away.
+
+            // Also after a failed attempt, so that questions fail and do not pile up while Muster
+            // is away.
             self.agents.renew_link();
             let error = match ended {
                 Err(Ended::Refused(error)) => return Err(error),
@@ -88,6 +90,7 @@ impl Runner {
                     "the WebSocket was closed with {code} {reason}"
                 )),
             };
+
             // An outage is one line, not one for each attempt.
             if last_error.as_ref() != Some(&error) {
                 (self.log)(&format!(
@@ -95,6 +98,7 @@ impl Runner {
                     self.http.authority()
                 ));
             }
+
             last_error = Some(error);
             if opened.is_none() {
                 pause = if began.elapsed() > PAUSE_MAX {
@@ -119,6 +123,7 @@ impl Runner {
         } else {
             names.join(", ")
         };
+
         (self.log)(&format!("hosting {names} at {}", self.http.authority()));
         self.ready.send_replace(true);
         let id = socket.welcome.session.clone();
@@ -128,6 +133,7 @@ impl Runner {
             link: self.agents.link(),
             instances: Arc::default(),
         };
+
         let drain = async {
             self.drain.cancelled().await;
             session.link.push([r#"{"t":"drain"}"#.into()]);
@@ -157,11 +163,13 @@ impl Runner {
             .maybe("resume", resume.map(|session| &session.id))
             .maybe("got", resume.map(|session| session.link.got()))
             .finish()?;
+
         let greet = async {
             let (mut reader, mut writer) =
                 socket::open(&self.http, "/socket/host", Some("muster-host.1")).await?;
             writer.text(&hello);
             writer.flush().await?;
+
             loop {
                 match reader.next().await? {
                     Received::Ping(payload) => writer.pong(&payload),
@@ -178,6 +186,7 @@ impl Runner {
                 }
             }
         };
+
         match timeout_at(deadline, Box::pin(greet)).await {
             Ok(Err(Ended::Closed(code @ (1002 | 4403), reason))) => Err(refused(code, &reason)),
             Ok(other) => other,
@@ -229,6 +238,7 @@ impl Session<'_> {
                 Ended::Closed(1002, _) | Ended::Lost(_) | Ended::Refused(_) => return Err(ended),
                 Ended::Closed(..) | Ended::Cut(_) => socket = self.resume().await?,
             }
+
             if !socket.welcome.resumed {
                 return Ok(socket);
             }
@@ -257,6 +267,7 @@ impl Session<'_> {
                 // The reader notices too, and may first find a close frame that says why.
                 return pending().await;
             }
+
             tokio::select! {
                 biased;
                 _ = acks.tick() => self.link.ack_next(),
@@ -274,7 +285,8 @@ impl Session<'_> {
     ) -> Result<Infallible, Ended> {
         loop {
             let since = Instant::now();
-            // A process that was frozen finds frames waiting, of instances that run elsewhere by now.
+            // A process that was frozen finds frames waiting, of instances that run elsewhere by
+            // now.
             let received = timeout(SILENCE_MAX, reader.next())
                 .await
                 .ok()
@@ -293,6 +305,7 @@ impl Session<'_> {
         if frame.t == "ack" {
             return self.link.acknowledge(frame.got);
         }
+
         self.link.count_received(text.len());
         match (frame.t.as_str(), frame.i) {
             ("answer", _) => {
@@ -311,6 +324,7 @@ impl Session<'_> {
             }
             (_, None) => {}
         }
+
         Ok(())
     }
 
@@ -324,6 +338,7 @@ impl Session<'_> {
         else {
             return outlet.fail(0, "the requested class is not registered on this host");
         };
+
         let instances = self.instances.clone();
         instances.lock().insert(number, outlet.clone());
         let life = (class.start)(frame, outlet.clone(), inbox);

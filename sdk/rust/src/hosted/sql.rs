@@ -21,8 +21,9 @@ const PAGES_PER_FRAME: usize = 512;
 impl<A: Agent> Context<A> {
     /// Runs a transaction in the instance's database.
     ///
-    /// The transaction is committed if the closure returns `Ok`, and rolled back if the closure fails or panics.
-    /// Messages that the instance sends during or after the transaction are delayed until the change is stored.
+    /// The transaction is committed if the closure returns `Ok`, and rolled back if the closure
+    /// fails or panics. Messages that the instance sends during or after the transaction are
+    /// delayed until the change is stored.
     ///
     /// ```
     /// # fn add<A: muster_agents::Agent>(context: &muster_agents::Context<A>) -> muster_agents::Result<i64> {
@@ -35,8 +36,8 @@ impl<A: Agent> Context<A> {
     ///
     /// # Errors
     ///
-    /// Fails if the closure or the commit fails, the database is full, or the instance has stopped. Nested calls
-    /// also fail.
+    /// Fails if the closure or the commit fails, the database is full, or the instance has stopped.
+    /// Nested calls also fail.
     pub fn sql<T>(&self, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
         let writing = self.shared.writing.lock();
         let mut database = writing
@@ -65,6 +66,7 @@ impl Database {
                 )));
             }
         }
+
         Ok(Self {
             image,
             connection: None,
@@ -74,7 +76,9 @@ impl Database {
     fn open(&self, bytes_max: usize) -> Result<Connection> {
         let mut connection = Connection::open_in_memory()?;
         let empty;
-        // A new database is deserialized too, because only then SQLite shows its file without copying it.
+
+        // A new database is deserialized too, because only then SQLite shows its file without
+        // copying it.
         let image = if self.image.is_empty() {
             connection.pragma_update(None, "page_size", PAGE_BYTES)?;
             connection.pragma_update(None, "user_version", 0)?;
@@ -99,6 +103,7 @@ impl Database {
             .take()
             .map_or_else(|| self.open(outlet.link.sizes().database_bytes_max), Ok)?;
         outlet.hold();
+
         let mut only_read = false;
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             let changes = connection.total_changes();
@@ -109,12 +114,14 @@ impl Database {
             transaction.commit()?;
             Ok(given)
         }));
+
         // Also after a failure: the closure may have committed by itself.
         let pages = if only_read {
             Ok(Vec::new())
         } else {
             self.changed_pages(&mut connection, outlet)
         };
+
         // A change that cannot be sent is undone by opening the image again.
         self.connection = pages.is_ok().then_some(connection);
         let released = outlet.release(pages.clone().unwrap_or_default());
@@ -135,23 +142,27 @@ impl Database {
                  its changes were discarded",
             ));
         }
+
         let file = connection.serialize(MAIN_DB)?;
         limits::check(
             "the database",
             file.len(),
             outlet.link.sizes().database_bytes_max,
         )?;
+
         if file.len() % PAGE_BYTES != 0 {
             return Err(Error::new(
                 "the page size cannot be changed in an agent's SQLite database",
             ));
         }
+
         let mut before = self.image.chunks(PAGE_BYTES);
         let changed: Vec<_> = file
             .chunks(PAGE_BYTES)
             .enumerate()
             .filter(|(_, page)| before.next() != Some(page))
             .collect();
+
         let mut frames = Vec::new();
         let mut groups = changed.chunks(PAGES_PER_FRAME).peekable();
         while let Some(group) = groups.next() {
@@ -164,6 +175,7 @@ impl Database {
                 .with("put", put);
             frames.push(outlet.encode(frame.with("more", groups.peek().is_some()))?);
         }
+
         self.image.resize(file.len(), 0);
         for (number, page) in changed {
             self.image[number * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(page);
@@ -197,6 +209,7 @@ mod tests {
                 .map(|frame| format!("{} {:?}", frame.t, frame.put.keys()))
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(
             run("CREATE TABLE a (x); CREATE TABLE b (x)"),
             ["pages [0, 1, 2]", "send []"]
@@ -206,6 +219,7 @@ mod tests {
             run("INSERT INTO a VALUES (1); INSERT INTO missing VALUES (1)"),
             ["send []"]
         );
+
         assert_eq!(
             run("PRAGMA max_page_count = 9999; INSERT INTO a VALUES (zeroblob(11000000))"),
             ["send []"]

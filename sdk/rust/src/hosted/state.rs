@@ -45,9 +45,9 @@ impl<A: Agent> Context<A> {
     ///
     /// # Errors
     ///
-    /// Fails if [`Agent::validate`] rejects the state, or if the state is too large or cannot be serialized. Also
-    /// fails if the current connection is read-only or the instance has stopped. After an error, the state is
-    /// unchanged.
+    /// Fails if [`Agent::validate`] rejects the state, or if the state is too large or cannot be
+    /// serialized. Also fails if the current connection is read-only or the instance has stopped.
+    /// After an error, the state is unchanged.
     pub fn update<T>(&self, change: impl FnOnce(&mut A::State) -> T) -> Result<T> {
         self.change_state(None, |current| {
             let mut next = current.clone();
@@ -68,6 +68,7 @@ impl<A: Agent> Context<A> {
         if self.connection().is_some_and(Connection::is_readonly) {
             return Err(Error::new(READONLY));
         }
+
         let agent = self.shared.agent.upgrade().ok_or_else(stopped)?;
         let writing = self.shared.writing.lock();
         let _changing = writing.state.try_borrow_mut().map_err(|_| {
@@ -76,14 +77,17 @@ impl<A: Agent> Context<A> {
         let (next, given) = change(&self.state())?;
         let (writer, written) = write.unzip();
         agent.validate(&next, writer.map_or(Source::Server, Source::Client))?;
+
         let json = encode::<A>(&next, self.outlet())?;
         let frame = || Outgoing::new("state").json("value", &json);
         self.outlet()
             .send(frame().maybe("from", writer.map(Connection::number)))?;
+
         // A writer is not sent its own write, but the type may have dropped or added fields.
         if written.is_some_and(|written| !is_same_json(written, &json)) {
             self.outlet().notify(frame());
         }
+
         let next = Arc::new(next);
         *self.shared.state.lock() = next.clone();
         let context = self.clone();
@@ -110,9 +114,11 @@ pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::St
             ))
         });
     }
+
     let Some(initial) = agent.initial_state() else {
         return Ok(A::State::default());
     };
+
     outlet.send_control(Outgoing::new("state").json("value", &encode::<A>(&initial, outlet)?))?;
     Ok(initial)
 }
@@ -124,7 +130,9 @@ fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
         json.text().len(),
         outlet.link.sizes().message_bytes_max,
     )?;
-    // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever starting again.
+
+    // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever
+    // starting again.
     json.read::<A::State>().map_err(|error| {
         Error::new(format_args!(
             "the new state was not saved, because its JSON cannot be deserialized as `State`. Check for \

@@ -10,8 +10,8 @@ use super::call::Flow;
 use super::frame::Outgoing;
 use crate::error::Result;
 
-/// A task that was assigned to a hosted agent. Worker handlers receive a [`worker::Task`](crate::worker::Task)
-/// instead.
+/// A task that was assigned to a hosted agent. Worker handlers receive a
+/// [`worker::Task`](crate::worker::Task) instead.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "Value")]
 #[non_exhaustive]

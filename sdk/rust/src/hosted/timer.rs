@@ -57,8 +57,8 @@ impl Schedule {
         }
     }
 
-    /// If true, an identical existing timer is reused. The default is true for repeating timers, so you can safely
-    /// create them in `on_start`.
+    /// If true, an identical existing timer is reused. The default is true for repeating timers, so
+    /// you can safely create them in `on_start`.
     pub fn idempotent(self, idempotent: bool) -> Self {
         Self {
             idempotent: Some(idempotent),
@@ -92,6 +92,7 @@ impl Schedule {
                 "pause_max_ms",
                 self.backoff.map(|(_, longest)| longest.as_millis()),
             );
+
         match self.when {
             When::At(time) => question.with(
                 "at",
@@ -142,13 +143,13 @@ struct Page {
 }
 
 impl<A: Agent> Context<A> {
-    /// Schedules a call to [`Agent::on_timer`]. The call runs at least once, even if the host or the server
-    /// restarts.
+    /// Schedules a call to [`Agent::on_timer`]. The call runs at least once, even if the host or
+    /// the server restarts.
     ///
     /// # Errors
     ///
-    /// Fails if the time is invalid or the payload is larger than 64 KiB. Also fails if the instance already has
-    /// 10,000 timers or has stopped.
+    /// Fails if the time is invalid or the payload is larger than 64 KiB. Also fails if the
+    /// instance already has 10,000 timers or has stopped.
     pub async fn schedule(
         &self,
         when: impl Into<Schedule>,
@@ -207,7 +208,8 @@ impl<A: Agent> Context<A> {
             .pop())
     }
 
-    /// Removes the timers and queued items for which `which` returns true. Returns the number removed.
+    /// Removes the timers and queued items for which `which` returns true. Returns the number
+    /// removed.
     ///
     /// # Errors
     ///

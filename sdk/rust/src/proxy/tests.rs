@@ -21,6 +21,7 @@ fn the_variables_name_the_same_proxy_as_in_the_other_libraries() {
             );
             continue;
         }
+
         let proxy = found.unwrap();
         let origin = proxy
             .as_ref()

@@ -1,4 +1,5 @@
-//! One claim on a task: how its handler, its sender and its consumer wait for each other, and what it sends.
+//! One claim on a task: how its handler, its sender and its consumer wait for each other, and what
+//! it sends.
 
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
@@ -31,11 +32,13 @@ use crate::older_lists::OLDER_LISTS;
 
 /// A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
 const SKEW_MS_MIN: u64 = 20;
-/// How long the claim's own check of the budgets covers the steps that begin before any operation has ended.
+/// How long the claim's own check of the budgets covers the steps that begin before any operation
+/// has ended.
 const HAS_ROOM_FOR: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
-    /// The attempt and the key of the scope that is being polled. A task that the handler spawns has none.
+    /// The attempt and the key of the scope that is being polled. A task that the handler spawns
+    /// has none.
     pub static PLACE: (Arc<Attempt>, String);
     /// Set on the thread of `Task::run_blocking`, and cancelled once nothing awaits that thread.
     pub static ABANDONED: CancellationToken;
@@ -117,7 +120,8 @@ impl Attempt {
         text(&self.task["id"])
     }
 
-    /// Timers are compared with the server's times. If the worker's clock were behind, a timely event would seem late.
+    /// Timers are compared with the server's times. If the worker's clock were behind, a timely
+    /// event would seem late.
     pub fn now_ms(&self) -> u64 {
         now_ms() + self.behind_ms
     }
@@ -146,6 +150,7 @@ impl Attempt {
             let Some(next) = page["next"].as_u64() else {
                 return Ok(records);
             };
+
             page = self
                 .api
                 .get(&task_path(
@@ -166,7 +171,8 @@ impl Attempt {
         self.changed.notified()
     }
 
-    /// Tries after each change, until it gets a value. Operations are too many for that, and use [`Self::until_woken`].
+    /// Tries after each change, until it gets a value. Operations are too many for that, and use
+    /// [`Self::until_woken`].
     pub async fn until<T>(&self, mut attempt: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
@@ -196,7 +202,8 @@ impl Attempt {
         self.unless_ended(woken).await
     }
 
-    /// For the handler's side. The handler itself is dropped at the end, but tasks that it has spawned are not.
+    /// For the handler's side. The handler itself is dropped at the end, but tasks that it has
+    /// spawned are not.
     pub async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.ended.run_until_cancelled(work).await.ok_or_else(ended)
     }
@@ -288,7 +295,8 @@ impl Attempt {
 
     pub async fn write(&self, part: Value) -> Result {
         match self.write_in(&self.scope()?, part.into()).await {
-            // The result of a spawned task is easily ignored, and the answer would then silently lack this output.
+            // The result of a spawned task is easily ignored, and the answer would then silently
+            // lack this output.
             Err(error) if error.is_fatal() && PLACE.try_with(|_| ()).is_err() => {
                 Err(self.fail_with(Error::fatal(format!(
                     "{error}. Code that you start with `tokio::spawn` or in a new thread runs outside the \
@@ -319,6 +327,7 @@ impl Attempt {
         if names.is_empty() {
             return;
         }
+
         names.truncate(10);
         let advice = "If you renamed a step, pass its old name in the step's `formerly` option. Without that \
              option, the renamed step runs again.";
@@ -368,6 +377,7 @@ fn check_awaited() -> Result {
              ended",
         ));
     }
+
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! The steps with which a handler leaves work for later: children that it does not await, instructions and schedules.
+//! The steps with which a handler leaves work for later: children that it does not await,
+//! instructions and schedules.
 
 use futures_util::future::BoxFuture;
 use http::Method;
@@ -58,14 +59,15 @@ fn schedule_path(task: &Task, name: &str) -> String {
     task_path(task.id(), &format!("/schedules/{}", escaped(name)))
 }
 
-/// Whether Muster has refused a request because its task is in no conversation, which no further try can change.
+/// Whether Muster has refused a request because its task is in no conversation, which no further
+/// try can change.
 fn lacks_conversation(error: &Error) -> bool {
     error.code() == Some("invalid_payload") && error.details()["field"] == "conversation"
 }
 
 impl Task {
-    /// True if the message of this turn is an instruction. An instruction comes from your code and is hidden from
-    /// the end user.
+    /// True if the message of this turn is an instruction. An instruction comes from your code and
+    /// is hidden from the end user.
     #[must_use]
     pub fn is_instruction(&self) -> bool {
         self.0.task["is_instruction"] == true
@@ -81,8 +83,8 @@ impl Task {
         })
     }
 
-    /// Starts a child task in the background, and returns its id without waiting for the result. The child keeps
-    /// running after this task completes.
+    /// Starts a child task in the background, and returns its id without waiting for the result.
+    /// The child keeps running after this task completes.
     pub fn start(&self, target: &str, input: impl Serialize) -> Start {
         self.start_to(target, input)
     }
@@ -99,8 +101,8 @@ impl Task {
         }
     }
 
-    /// Adds a turn to the conversation of this task or of its root task. The end user sees the answer, but not the
-    /// instruction.
+    /// Adds a turn to the conversation of this task or of its root task. The end user sees the
+    /// answer, but not the instruction.
     pub fn post(&self, instruction: impl Serialize) -> Post {
         let submission = Submission::new(self.0.api.clone(), instruction).instruction();
         Post {
@@ -112,8 +114,8 @@ impl Task {
 
     /// Sets the title of the conversation that this task or its root task belongs to.
     ///
-    /// The call is recorded as a step. Surrounding whitespace is removed, and the title is truncated to 200
-    /// characters.
+    /// The call is recorded as a step. Surrounding whitespace is removed, and the title is
+    /// truncated to 200 characters.
     pub async fn set_title(&self, title: &str) -> Result {
         let title: String = title.trim().chars().take(TITLE_CHARS_MAX).collect();
         let path = task_path(self.id(), "/conversation");
@@ -127,6 +129,7 @@ impl Task {
                 patched => patched.map(|_| Value::Null),
             }
         };
+
         once(
             self,
             Step::new("set the title").exempt_from_budget(),
@@ -136,8 +139,8 @@ impl Task {
         .map(drop)
     }
 
-    /// Builds a schedule for this task's end user. If this task is part of a conversation, each run adds a turn to
-    /// that conversation.
+    /// Builds a schedule for this task's end user. If this task is part of a conversation, each run
+    /// adds a turn to that conversation.
     pub fn schedule(&self, name: &str, target: &str, input: impl Serialize) -> Scheduling {
         let task = self.clone();
         let name = name.to_owned();
@@ -154,6 +157,7 @@ impl Task {
                 once(&task, Step::new(&format!("schedule {name}")), declaring).await
             })
         });
+
         Scheduling::new(
             Submission::new(self.0.api.clone(), input).target(target),
             declare,
@@ -215,11 +219,13 @@ impl Start {
             submission,
         } = self;
         warn_of_own_key(&task.0, &submission);
+
         let input = submission.input.clone()?;
         let request = submission.unstreamed()?.into_request()?;
         let id = id.unwrap_or_else(|| digest(input));
         let step = Step::new(&format!("start {target}")).id(format!("{id}{ID_SUFFIX}"));
         let started = once(&task, step, create(&task, request)).await?;
+
         // In a retry, the step's result names the child of an earlier task.
         ensure_child(&task.0, &started["request"]).await
     }
@@ -243,7 +249,8 @@ impl IntoFuture for Start {
 }
 
 impl Post {
-    /// Sets the capability name or agent id that answers. The default is the target of the end user's last message.
+    /// Sets the capability name or agent id that answers. The default is the target of the end
+    /// user's last message.
     pub fn target(self, target: &str) -> Self {
         Self {
             submission: self.submission.target(target),
@@ -251,7 +258,8 @@ impl Post {
         }
     }
 
-    /// The name of a different conversation to post to. The conversation belongs to the task's end user.
+    /// The name of a different conversation to post to. The conversation belongs to the task's end
+    /// user.
     pub fn conversation(self, name: &str) -> Self {
         Self {
             conversation: Some(name.to_owned()),
@@ -299,6 +307,7 @@ async fn send(task: &Task, path: &str, mut turn: Value, has_own_key: bool) -> Re
         let key = task.idempotency_key().await?;
         turn["key"] = key.into();
     }
+
     resolve_provider(&task.0.api, &mut turn).await?;
     match task.0.api.post(path, &turn).await {
         // An attempt that was lost before its record has posted this, in other words.

@@ -1,6 +1,7 @@
 //! Chooses the next move of a buyer with a limit, or of a seller with a floor. It does no I/O.
 //!
-//! An acceptance signs the mean of both sides' latest offers. Each counteroffer therefore keeps that mean within the bound.
+//! An acceptance signs the mean of both sides' latest offers. Each counteroffer therefore keeps
+//! that mean within the bound.
 
 use crate::amount::Amount;
 
@@ -48,6 +49,7 @@ impl Position {
         if self.is_signed && self.price() >= if is_first { price } else { floor } {
             return Move::Accept;
         }
+
         let asked = if is_first {
             price.0.min(2 * self.theirs.max(floor).0)
         } else {
@@ -58,6 +60,7 @@ impl Position {
         } else {
             "the offer is not signed"
         };
+
         self.counter(
             asked.max(2 * floor.0 - self.theirs.0),
             SELLER_OFFERS_MAX,
@@ -110,8 +113,10 @@ mod tests {
                 Move::Reject(_) => return None,
                 Move::Counter(amount) => own.push(amount),
             }
+
             (own, theirs) = (theirs, own);
         }
+
         panic!("the negotiation has passed the server's round limit");
     }
 

@@ -21,8 +21,8 @@ use crate::client::{Submission, Target, text};
 use crate::error::{Error, Result};
 use crate::task_type::decode_output;
 
-/// A builder for a child task. Await it to get the child's result or error. If the child returns no result, you get
-/// the text that the child wrote.
+/// A builder for a child task. Await it to get the child's result or error. If the child returns no
+/// result, you get the text that the child wrote.
 #[must_use = "no child is created until this is awaited"]
 pub struct Call<Output = Value> {
     pub(super) attempt: Arc<Attempt>,
@@ -63,14 +63,14 @@ impl<Output> Call<Output> {
         self.field("price", amount)
     }
 
-    /// Reserves this amount in escrow for the child's [charges](super::Task::charge). The unused part is refunded
-    /// when the child ends.
+    /// Reserves this amount in escrow for the child's [charges](super::Task::charge). The unused
+    /// part is refunded when the child ends.
     pub fn up_to(self, amount: &str) -> Self {
         self.field("up_to", amount)
     }
 
-    /// Copies the child task's output to this task's stream as the child writes it. This task occupies its worker
-    /// slot while the child runs.
+    /// Copies the child task's output to this task's stream as the child writes it. This task
+    /// occupies its worker slot while the child runs.
     pub fn stream(self) -> Self {
         self.field("stream", true)
     }
@@ -83,6 +83,7 @@ impl<Output> Call<Output> {
             submission,
             ..
         } = self;
+
         Call {
             attempt,
             target,
@@ -121,6 +122,7 @@ impl Call {
             &id.unwrap_or(target.name),
             Some(asked.clone()),
         );
+
         let operation = Operation::begin(&attempt, identity).await?;
         operation
             .read(|record| check_input(record, &asked, &name))
@@ -131,6 +133,7 @@ impl Call {
         } else {
             run_child(&operation, submission).await?;
         }
+
         let outcome = operation.read(outcome_of).unwrap_or(Ok(Value::Null));
         if let Err(error) = &outcome {
             attempt
@@ -139,6 +142,7 @@ impl Call {
                 .replay
                 .note_failure(&operation.key, error);
         }
+
         operation.end(outcome).await
     }
 }
@@ -176,6 +180,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
                     index: 0,
                 });
             });
+
             let child = operation
                 .wait(wait(), listener.until(|inbox| inbox.created.pop()))
                 .await?
@@ -189,6 +194,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
             id
         }
     };
+
     // A checkpoint has not kept the end of a child, but has kept its order.
     if let Some((known, order)) = operation
         .read(|record| record.state.text.clone().zip(Some(record.order)))
@@ -200,6 +206,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
             Some(known),
         )
         .await?;
+
         let replay = &mut attempt.state.lock().replay;
         let record = replay.record(key, Status::Completed);
         end.fill(record);
@@ -207,6 +214,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         record.ended_ms = Some(record.started_ms);
         return Ok(());
     }
+
     // A call from a checkpoint has no digest, and no claim brings its child's end.
     if operation.read(|record| record.digest.is_none()) == Some(true) {
         let child = attempt.api.get(&task_path(&id, "")).await?;
@@ -214,6 +222,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
             attempt.change(|state| state.child_ended(&child));
         }
     }
+
     attempt
         .state
         .lock()
@@ -221,7 +230,8 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         .listen(format!("child:{id}"), key);
     if is_streamed {
         if *earlier == Some(Status::Waiting) {
-            // A retry writes the record's output, in which the child's part must precede those that name it as their parent.
+            // A retry writes the record's output, in which the child's part must precede those that
+            // name it as their parent.
             let mut part = task_part(&attempt.api.get(&task_path(&id, "")).await?);
             part["status"] = "pending".into();
             attempt
@@ -232,8 +242,10 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
                 .final_parts
                 .push(part.into());
         }
+
         Box::pin(relay(operation, &listener, &id)).await?;
     }
+
     let child = operation
         .wait(wait(), listener.until(|inbox| inbox.ended.pop_front()))
         .await?;
@@ -264,9 +276,11 @@ impl End {
                 outcome: Err(child["error"].take()),
             });
         }
+
         if child["output_omitted"] == true {
             child = attempt.api.get(&task_path(&id, "")).await?;
         }
+
         let written = match known_text {
             None if child["output"].is_null() => text_of(&attempt.api.turn(&id).await?["parts"]),
             known => known.unwrap_or_default(),
@@ -318,7 +332,8 @@ pub(super) fn child_request(submission: Submission) -> Result<Value> {
     checked_depth("a child's input and options", submission.into_request()?)
 }
 
-/// A replay finds a child by the key that the library generates, which therefore replaces the caller's key.
+/// A replay finds a child by the key that the library generates, which therefore replaces the
+/// caller's key.
 pub(super) fn warn_of_own_key(attempt: &Attempt, submission: &Submission) {
     static WARNING: Once = Once::new();
     if submission.has_own_key() {

@@ -1,4 +1,5 @@
-//! Pays a worker out of its task's `up_to`. A charge and its record travel in one request, so both are stored or neither is.
+//! Pays a worker out of its task's `up_to`. A charge and its record travel in one request, so both
+//! are stored or neither is.
 
 use serde_json::json;
 
@@ -12,11 +13,11 @@ use crate::amount::{Amount, invalid_amount};
 use crate::error::Result;
 
 impl Task {
-    /// Charges the task's client an amount such as `"0.10"`, and pays it to this agent. A replay does not charge
-    /// again.
+    /// Charges the task's client an amount such as `"0.10"`, and pays it to this agent. A replay
+    /// does not charge again.
     ///
-    /// If the total would exceed [`Self::up_to`], the call fails with the code `invalid_amount`, and is not
-    /// retried. No money moves if this agent is also the client.
+    /// If the total would exceed [`Self::up_to`], the call fails with the code `invalid_amount`,
+    /// and is not retried. No money moves if this agent is also the client.
     pub async fn charge(&self, amount: &str) -> Result {
         let amount = Amount::parse("a charge", amount)?;
         // The key leaves the amount out, or a replay that computes another one would pay again.
@@ -29,21 +30,25 @@ impl Task {
                 Some(amount.into()),
             )
         };
+
         let operation = Operation::begin(&self.0, identity).await?;
         if operation.is_finished() {
             let paid = replayed(&operation).await.map(drop);
             return operation.end(paid).await;
         }
+
         let paid = pay(self, &operation, amount).await;
         if let Err(refusal) = &paid {
             self.0.check_running()?;
-            // A retry may have more room, but must take the same path if the handler has dealt with the refusal.
+            // A retry may have more room, but must take the same path if the handler has dealt with
+            // the refusal.
             self.0
                 .state
                 .lock()
                 .replay
                 .record_failure(&operation.key, refusal, false);
         }
+
         operation.end(paid).await
     }
 }
@@ -55,6 +60,7 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
             "cannot charge {amount}: the client must set `up_to` when it submits the task"
         ))
     };
+
     // A free charge is recorded too, because another agent may continue the task.
     let is_free = task.client() == attempt.agent.id;
     let up_to = if is_free {
@@ -62,6 +68,7 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
     } else {
         Some(Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?)
     };
+
     let earlier = Amount::parse("charged", attempt.task["charged"].as_str().unwrap_or("0"))?;
     order(attempt, key, Next::Step).await?;
     let commit = attempt.change(|state| {
@@ -73,12 +80,14 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
                  limit of {up_to}"
             )));
         }
+
         state.replay.finish(key, |record| record.complete(json!(amount)));
         let commit = state.replay.save();
         if !is_free {
             state.charged = Some(total);
             state.replay.outbox.charge_with_last_commit(total);
         }
+
         state.wake_next();
         Ok(commit)
     })?;

@@ -46,6 +46,7 @@ fn fill(record: &mut Record, entry: &Value) {
     if entry["answer"]["value"].is_boolean() {
         record.kind = Kind::Approval;
     }
+
     if let Some(value) = entry.get("value").or(entry.get("answer")) {
         record.complete(value.clone());
     } else if let Some(error) = entry.get("error") {
@@ -63,12 +64,14 @@ fn add(records: &mut Records, entries: &Value, key: &str, attempt: u64, now: u64
     let Some((parent, kind, name)) = parts_of(key).filter(|_| records.get(key).is_none()) else {
         return;
     };
+
     add(records, entries, parent, attempt, now);
     let order = entries[key]["order"]
         .as_u64()
         .and_then(|order| u32::try_from(order).ok());
     records.last_order = records.last_order.max(order.unwrap_or(0));
     records.older_keys.insert(key.to_owned());
+
     let record = records.put(key, parent);
     record.kind = kind;
     record.name = name.to_owned();

@@ -76,6 +76,7 @@ impl ChildParts {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -97,7 +98,8 @@ impl ChildParts {
         self.taken_text.current()
     }
 
-    /// Replaces an expired stream by the child's history, if that continues the text which is already final.
+    /// Replaces an expired stream by the child's history, if that continues the text which is
+    /// already final.
     pub fn finish_from(
         &mut self,
         history: &Value,
@@ -107,12 +109,14 @@ impl ChildParts {
         let (parts, whole) = (items(&history["parts"]), text_of(&history["parts"]));
         let (mut left, expected) = relayed_text.unwrap_or_else(|| (0, digest(json!(""))));
         let seq_of = |part: &Value| part["seq"].as_u64().unwrap_or_default();
+
         // If the server has not kept the parts, the history has only the output, with the seq 0.
         let has_answer = history["status"] == "completed"
             && (!whole.is_empty() || parts.iter().any(|part| seq_of(part) > 0));
         if !has_answer || self.taken_to > 0 || digest(json!(whole.get(..left))) != expected {
             return self.unreadable("stream_expired", "expired");
         }
+
         let mut finals = Vec::new();
         let mut rest = Vec::new();
         for part in parts {
@@ -125,14 +129,17 @@ impl ChildParts {
                 rest.push((seq, json!({ "content": after })));
                 continue;
             }
+
             let mut fields = part.as_object().cloned().unwrap_or_default();
             fields.remove("seq");
             let chunk = json!({ "content": content, "part": fields });
             let is_final = (1..=relayed).contains(&seq_of(part));
             finals.extend(is_final.then(|| (relayed, chunk.clone())));
+
             // A task's part may have changed its status since, and replaces the earlier one.
             rest.extend((!is_final || part["type"] == "task").then_some((seq, chunk)));
         }
+
         let chunks = finals
             .into_iter()
             .chain(rest)
@@ -172,11 +179,13 @@ fn item_of(child: &str, chunk: &Value) -> Option<Item> {
         "reasoning" | "tool_call" | "tool_result" | "file" | "data" | "task" => {}
         _ => return None,
     }
+
     for field in ["id", "call", "parent"] {
         if let Some(id) = part[field].as_str() {
             part[field] = format!("{child}:{id}").into();
         }
     }
+
     if part["parent"].is_null() {
         part["parent"] = child.into();
     }

@@ -1,4 +1,5 @@
-//! Creates a task's children: many in one request, and no more than the server lets one task have open.
+//! Creates a task's children: many in one request, and no more than the server lets one task have
+//! open.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -17,13 +18,17 @@ use crate::error::{Error, Result};
 const BATCH_MAX: usize = 100;
 /// A request ends with the child that passes this size.
 const BATCH_BYTES: usize = 128 * 1024;
-/// The reason for cancelling a child that has no record. A later try finds that child by its key, and needs another.
+/// The reason for cancelling a child that has no record. A later try finds that child by its key,
+/// and needs another.
 const UNWANTED: &str = "its call was abandoned";
-/// How often a task that keeps its slot asks whether its children can start. Most waiting tasks are parked before that.
+/// How often a task that keeps its slot asks whether its children can start. Most waiting tasks are
+/// parked before that.
 const WATCH_MS: u64 = 2_500;
-/// A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need.
+/// A replay asks sooner, or a queue of parents that poll would take turns with the slot that their
+/// children need.
 const FIRST_WATCH_MS: u64 = 100;
-/// How often a task that cannot be parked asks again for a child whose price did not fit the budget.
+/// How often a task that cannot be parked asks again for a child whose price did not fit the
+/// budget.
 const BUDGET_POLL: Duration = Duration::from_secs(5);
 
 pub struct Creation {
@@ -85,6 +90,7 @@ fn take_batch(
             batch.push(creation);
         }
     }
+
     children.room = children.room.map(|room| room - batch.len());
     children.is_sending = !batch.is_empty();
     children.is_sending.then_some((batch, children.ends))
@@ -104,8 +110,8 @@ pub fn child_of(answer: &Value) -> Result<Value> {
     answer.get("child").cloned().ok_or_else(refused)
 }
 
-/// Whether a budget has refused a price, and does not wait. That fails the task. The handler must not catch the error, because
-/// a replay after a refund would take another path.
+/// Whether a budget has refused a price, and does not wait. That fails the task. The handler must
+/// not catch the error, because a replay after a refund would take another path.
 pub fn is_final_budget_refusal(error: &Error) -> bool {
     error.code() == Some("budget_spent") && error.details()["wait_ms"].is_null()
 }
@@ -150,12 +156,14 @@ fn deliver(
             Ok(child) if has_ended(child) => state.child_ended(child),
             Ok(_) => {}
         }
+
         match state.outcomes.inboxes.get_mut(&creation.listener) {
             Some(inbox) => inbox.created.push((creation.index, child)),
             None => unwanted.extend(child),
         }
         state.wake(&creation.listener);
     }
+
     if !deferred.is_empty() {
         state.children.room = Some(state.children.ends - ends_before);
         deferred
@@ -163,6 +171,7 @@ fn deliver(
             .rev()
             .for_each(|creation| state.children.queue.push_front(creation));
     }
+
     unwanted
 }
 
@@ -177,6 +186,7 @@ pub async fn create_children(attempt: &Attempt) -> ! {
                 &json!({ "children": requests }),
             )
             .await;
+
         for (creation, answer) in batch.iter().zip(answers.iter().flat_map(items)) {
             let is_wanted = || {
                 attempt
@@ -193,9 +203,11 @@ pub async fn create_children(attempt: &Attempt) -> ! {
                 _ = attempt.fail_with(error);
             }
         }
+
         let unwanted = attempt.change(|state| deliver(state, batch, ends_before, &answers));
         for child in unwanted.iter().filter(|_| !attempt.ended.is_cancelled()) {
-            // Its race or try was over before it had a record through which the server could withdraw it.
+            // Its race or try was over before it had a record through which the server could
+            // withdraw it.
             let _has_ended = attempt
                 .api
                 .post(
@@ -204,6 +216,7 @@ pub async fn create_children(attempt: &Attempt) -> ! {
                 )
                 .await;
         }
+
         attempt.change(|state| state.children.is_sending = false);
     }
 }
@@ -237,9 +250,11 @@ pub async fn watch_children(attempt: &Attempt, consumer: &Consumer) -> ! {
             .any(|until| until < attempt.now_ms() + WATCH_MS);
         polls || !state.outcomes.message_listeners.is_empty()
     };
+
     if attempt.number == 1 || !keeps_slot(&attempt.state.lock()) {
         sleep(Duration::from_millis(WATCH_MS)).await;
     }
+
     loop {
         if !attempt.state.lock().awaited_children().is_empty() {
             match attempt
@@ -256,6 +271,7 @@ pub async fn watch_children(attempt: &Attempt, consumer: &Consumer) -> ! {
                         .chain(for_worker)
                         .map(|id| text(id).to_owned())
                         .collect();
+
                     attempt.change(|state| {
                         state.children.blocked = blocked;
                         state.progress += u64::from(state.blocks_child());
@@ -268,6 +284,7 @@ pub async fn watch_children(attempt: &Attempt, consumer: &Consumer) -> ! {
                 Err(_) => {}
             }
         }
+
         sleep(Duration::from_millis(WATCH_MS)).await;
     }
 }

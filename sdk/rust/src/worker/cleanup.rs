@@ -33,7 +33,8 @@ pub struct Cleanup {
     id: String,
 }
 
-/// The outcome of the original task, which is passed to the cleanup tasks that it registered with `defer`.
+/// The outcome of the original task, which is passed to the cleanup tasks that it registered with
+/// `defer`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outcome<'a> {
@@ -41,18 +42,20 @@ pub struct Outcome<'a> {
     pub task_id: &'a str,
     /// `completed`, `failed` or `cancelled`.
     pub status: &'a str,
-    /// The result of the original task. It is null if there is no result, or if the task was deleted or erased.
+    /// The result of the original task. It is null if there is no result, or if the task was
+    /// deleted or erased.
     pub output: &'a Value,
-    /// The error of the original task, with `type` and `message`. It is null if there is no error, or if the task
-    /// was deleted or erased.
+    /// The error of the original task, with `type` and `message`. It is null if there is no error,
+    /// or if the task was deleted or erased.
     pub error: &'a Value,
 }
 
 impl Task {
     /// Registers a cleanup task, which Muster submits when this task ends.
     ///
-    /// The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run one at a time, in
-    /// reverse order of registration. The registration is a step, so a replay does not repeat it.
+    /// The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run
+    /// one at a time, in reverse order of registration. The registration is a step, so a replay
+    /// does not repeat it.
     ///
     /// ```no_run
     /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
@@ -68,6 +71,7 @@ impl Task {
                 ))
             })
             .and_then(|input| checked_depth("a cleanup's input", input));
+
         Defer {
             task: self.clone(),
             capability: capability.to_owned(),
@@ -119,7 +123,9 @@ impl Defer {
             Value::String(text) => json!({ "text": text }),
             other => other,
         };
-        // The input is part of the step's key, because a repeated step may create a second resource that needs its own cleanup.
+
+        // The input is part of the step's key, because a repeated step may create a second resource
+        // that needs its own cleanup.
         let step = Step::new(&format!("defer {capability}")).id(digest(json!([input, when])));
         let request = json!({ "capability": capability, "input": input, "when": when });
         let deferring =
@@ -150,7 +156,8 @@ impl Cleanup {
         &self.id
     }
 
-    /// Prevents the cleanup from running. The call is recorded as a step, so a replay does not repeat it.
+    /// Prevents the cleanup from running. The call is recorded as a step, so a replay does not
+    /// repeat it.
     pub async fn withdraw(&self) -> Result {
         let Self {
             task,
@@ -162,6 +169,7 @@ impl Cleanup {
                 .await
                 .map(drop)
         };
+
         request_step(
             task,
             Step::new(&format!("withdraw {capability}")).id(id),
@@ -171,7 +179,8 @@ impl Cleanup {
     }
 }
 
-/// A repeated step may have acquired its resource again. Deferring again could run a compensation that was withdrawn.
+/// A repeated step may have acquired its resource again. Deferring again could run a compensation
+/// that was withdrawn.
 fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     let scope = attempt.scope()?;
     let withdrawal = format!("{scope}/step:withdraw {capability}@{id}#1");
@@ -190,10 +199,12 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
             attempt.id()
         ));
     }
+
     Ok(())
 }
 
-/// Sends a request with the key of the current step, from which the server knows whether a retry keeps its effect.
+/// Sends a request with the key of the current step, from which the server knows whether a retry
+/// keeps its effect.
 async fn send(attempt: &Attempt, path: &str, mut request: Value) -> Result<Value> {
     request["attempt"] = attempt.number.into();
     request["step"] = attempt.scope()?.into();

@@ -39,7 +39,8 @@ pub struct Consumer {
     pub options: HandlerOptions,
     pub process: Arc<Process>,
     pub slots: usize,
-    /// The server refills a slot as soon as its claim ends, but the handler keeps its permit until it has unwound.
+    /// The server refills a slot as soon as its claim ends, but the handler keeps its permit until
+    /// it has unwound.
     pub free_slots: Semaphore,
     pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
 }
@@ -61,6 +62,7 @@ impl Consumer {
                 .channel
                 .connect(on_join, &|event, payload| self.on_event(event, payload))
                 .await;
+
             if has_rejoined {
                 (self.process.log)("the connection to Muster was lost; reconnecting");
                 backoff = Backoff::default();
@@ -70,6 +72,7 @@ impl Consumer {
                 (self.process.log)(&error.to_string());
                 logged = Some(error.clone());
             }
+
             if has_joined && error.is_retryable() {
                 backoff.pause(&error).await;
             } else {
@@ -78,14 +81,16 @@ impl Consumer {
         }
     }
 
-    /// Withdraws the slots while the program's runtime is blocked. Returns only if the server refuses that.
+    /// Withdraws the slots while the program's runtime is blocked. Returns only if the server
+    /// refuses that.
     pub async fn follow_health(&self) -> Result {
         let mut is_blocked = self.process.is_blocked.subscribe();
         loop {
             is_blocked.changed().await?;
             self.update_offer().await?;
             if *is_blocked.borrow() {
-                // These tasks arrived before the blockage was noticed. Releasing them uses none of their tries.
+                // These tasks arrived before the blockage was noticed. Releasing them uses none of
+                // their tries.
                 for attempt in self
                     .attempts
                     .borrow()
@@ -103,6 +108,7 @@ impl Consumer {
         if self.attempts.borrow().is_empty() && !*self.channel.is_ready.borrow() {
             return Ok(());
         }
+
         let sign_off = async {
             self.update_offer().await?;
             // An assignment may have been on its way.
@@ -112,6 +118,7 @@ impl Consumer {
             offer["holding"] = json!([]);
             self.channel.push("work.ready", &offer.to_string()).await
         };
+
         tokio::select! {
             signed_off = sign_off => signed_off,
             idle = self.stay_idle() => idle,
@@ -148,6 +155,7 @@ impl Consumer {
             sticky,
             ..
         } = &self.options;
+
         let mut offer =
             json!({ "slots": 0, "capabilities": [self.capability], "name": self.process.name });
         if self.process.takes_tasks() {
@@ -176,7 +184,8 @@ impl Consumer {
         }
     }
 
-    /// An older node would drop the records without a word, so the worker asks before it takes any task.
+    /// An older node would drop the records without a word, so the worker asks before it takes any
+    /// task.
     async fn await_upgrade(&self) -> Result {
         let question = json!({ "slots": 0, "records": {}, "name": self.process.name }).to_string();
         for asked in 0_u64.. {
@@ -191,6 +200,7 @@ impl Consumer {
             }
             sleep(UPGRADE_POLL).await;
         }
+
         Ok(())
     }
 
@@ -198,16 +208,19 @@ impl Consumer {
         if !has_joined && !self.options.is_raw {
             self.await_upgrade().await?;
         }
+
         let held = self.attempts.borrow().clone();
         let mut ready = self.offer();
         ready["holding"] = held
             .iter()
             .map(|attempt| attempt.with_claim(json!({})))
             .collect();
+
         let reply = self
             .channel
             .push_once("work.ready", &ready.to_string())
             .await?;
+
         for attempt in held {
             attempt.change(|state| {
                 state.outcomes.message_news += 1;
@@ -220,6 +233,7 @@ impl Consumer {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -285,15 +299,18 @@ impl Consumer {
             self.process.clone(),
             &mut claim,
         ));
+
         if !self.process.takes_tasks() {
             attempt.stop(StopReason::Shutdown);
         }
+
         self.attempts
             .send_modify(|attempts| attempts.push(attempt.clone()));
         let (result, handler) = oneshot::channel();
         self.process
             .handlers
             .spawn(self.clone().run_handler(attempt.clone(), claim, result));
+
         let consumer = self.clone();
         tokio::spawn(async move {
             let supervisor = Supervisor {
@@ -310,6 +327,7 @@ impl Consumer {
                     attempt.id()
                 ));
             }
+
             consumer
                 .attempts
                 .send_modify(|attempts| attempts.retain(|held| !Arc::ptr_eq(held, &attempt)));
@@ -334,6 +352,7 @@ impl Consumer {
             () = process.drain.cancelled() => return attempt.stop(StopReason::Shutdown),
             slot = admission => slot,
         };
+
         let handler = contain(call_handler(self.clone(), Task(attempt.clone()), claim));
         #[cfg(feature = "opentelemetry")]
         let handler = crate::trace::in_span(&attempt.task, handler);
@@ -365,6 +384,7 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, claim: Value) -> Resu
             "the task's input cannot be read: {why}"
         )));
     }
+
     let attempt = task.0.clone();
     if let Err(error) = attempt.load(claim).await {
         (attempt.log)(&format!(
@@ -374,10 +394,12 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, claim: Value) -> Resu
         attempt.stop(StopReason::Lost);
         return Ok(Value::Null);
     }
+
     // A replay may have nothing new to pay for.
     if attempt.state.lock().replay.records.all().is_empty() {
         check_budget(&attempt, ROOT).await?;
     }
+
     let mut running = pin!(attempt.run_in(ROOT, consumer.call_with_middleware(task)));
     let counted = poll_fn(|context| {
         let polled = running.as_mut().poll(context);
@@ -389,8 +411,10 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, claim: Value) -> Resu
         }
         polled
     });
+
     tokio::select! {
-        // First, so that the handler never sees the end as an error of its wait, which it might act on.
+        // First, so that the handler never sees the end as an error of its wait, which it might act
+        // on.
         biased;
         () = attempt.ended.cancelled() => Ok(Value::Null),
         outcome = counted => outcome,

@@ -1,15 +1,17 @@
 //! Puts the operations of a race's branches into the order of their stored times. It does no I/O.
 //!
-//! A worker that comes late may find several waits over. Take this race, whose worker returns at second 100:
+//! A worker that comes late may find several waits over. Take this race, whose worker returns at
+//! second 100:
 //!
 //! ```text
 //! paid:      receive("paid"), stored at second 3;  step("ship")
 //! too_late:  sleep, which ends at second 15;       step("cancel")
 //! ```
 //!
-//! Each operation in a race is a *contender*, and those in the other branches are its *rivals*. A contender is held back while a
-//! rival may still end earlier. So `receive` goes on first, and sets the *clock* of its branch to second 3. That clock runs while
-//! "ship" does, and the sleep ends only if it reaches second 15. `docs/replay-contract.md` has the rules.
+//! Each operation in a race is a *contender*, and those in the other branches are its *rivals*. A
+//! contender is held back while a rival may still end earlier. So `receive` goes on first, and sets
+//! the *clock* of its branch to second 3. That clock runs while "ship" does, and the sleep ends
+//! only if it reaches second 15. `docs/replay-contract.md` has the rules.
 
 #[cfg(test)]
 mod tests;
@@ -18,11 +20,13 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::records::{Kind, Record, Records, Status};
 
-/// A clock stands still for this long after a wait, so that the code up to the next operation does not decide a close race.
+/// A clock stands still for this long after a wait, so that the code up to the next operation does
+/// not decide a close race.
 const PAUSE_MS: u64 = 100;
 /// The pause for a branch whose wait tied with a rival's, because both were over before they began.
 const HEAD_START_MS: u64 = 2_000;
-/// How long a branch may take to reach its first wait, and still count as having waited from the start.
+/// How long a branch may take to reach its first wait, and still count as having waited from the
+/// start.
 const START_MS: u64 = 1_000;
 
 /// Where something happens in the order of a race.
@@ -45,12 +49,14 @@ pub struct Clock {
     has_waited: bool,
     /// Whether no step or race has begun since the last wait.
     follows_wait: bool,
-    /// The time to which a wait or a record last set it, and the real time since which the branch's code has run.
+    /// The time to which a wait or a record last set it, and the real time since which the branch's
+    /// code has run.
     origin: u64,
     since: u64,
     /// When the timer was set that was the branch's last wait, or 0.
     timer_set_at: u64,
-    /// While it `jumps`: the end of a wait outside the race, which the branch may have been awaiting.
+    /// While it `jumps`: the end of a wait outside the race, which the branch may have been
+    /// awaiting.
     outside_end: Option<u64>,
 }
 
@@ -90,6 +96,7 @@ impl Clock {
         let Some(elapsed) = now.checked_sub(self.runs_from) else {
             return self.position;
         };
+
         Position {
             time: if self.jumps {
                 now
@@ -105,7 +112,8 @@ impl Clock {
 pub struct Contender {
     pub kind: Kind,
     pub clock: Clock,
-    /// Where it ends or its function starts, once that is known, and whether it still waits for its rivals.
+    /// Where it ends or its function starts, once that is known, and whether it still waits for its
+    /// rivals.
     pub end: Option<Position>,
     pub is_held: bool,
     /// The real time at which the server was last asked about its wait.
@@ -157,7 +165,8 @@ impl Contender {
         }
     }
 
-    /// A timer that directly follows a wait counts from the end of that wait, however late the worker is.
+    /// A timer that directly follows a wait counts from the end of that wait, however late the
+    /// worker is.
     pub fn timer_start(&self, now: u64) -> u64 {
         let reached = self.clock.read(now).time;
         if self.clock.follows_wait && now > reached + PAUSE_MS {
@@ -167,7 +176,8 @@ impl Contender {
         }
     }
 
-    /// Whether its code, which has run since that real time, may use up its lag before a rival goes on.
+    /// Whether its code, which has run since that real time, may use up its lag before a rival goes
+    /// on.
     fn lag_counts(&self, held: &Self, since: u64) -> bool {
         // A lag that is older than a timer has taken nothing from the time which that timer allows.
         self.clock.origin + START_MS >= held.clock.timer_set_at
@@ -182,8 +192,8 @@ impl Contender {
 
     /// How long it holds back a rival. The maximum means until it changes.
     ///
-    /// `has_news` is given while it waits, and tells whether that wait may be over. `is_replaying` says that it may yet
-    /// reach operations which ended long ago.
+    /// `has_news` is given while it waits, and tells whether that wait may be over. `is_replaying`
+    /// says that it may yet reach operations which ended long ago.
     pub fn delay_ms(
         &self,
         held: &Self,
@@ -199,12 +209,14 @@ impl Contender {
         {
             return until_it_changes(own < end);
         }
+
         if let Some(until) = self.backoff_holds_until(held).filter(|until| *until > now) {
             return until - now;
         }
         if self.is_wait || has_news.is_some() {
             return until_it_changes(has_news != Some(false) && self.began <= end.time);
         }
+
         let Clock {
             position,
             runs_from,
@@ -215,6 +227,7 @@ impl Contender {
         if self.clock.read(now) >= end || !(is_replaying || self.lag_counts(held, since)) {
             return 0;
         }
+
         let left_ms = if jumps {
             0
         } else {
@@ -226,7 +239,8 @@ impl Contender {
             .saturating_sub(now)
     }
 
-    /// Takes the end of an operation that an earlier attempt has finished. It precedes all that ties with it.
+    /// Takes the end of an operation that an earlier attempt has finished. It precedes all that
+    /// ties with it.
     pub fn restore(&mut self, record: &Record) {
         let position = Position {
             time: record.state.at.or(record.ended_ms).unwrap_or(self.began),
@@ -276,6 +290,7 @@ impl Contenders {
         if outer.is_none() && kind != Kind::Race {
             return;
         }
+
         let record = records.get(key);
         let is_empty = records.inside(key).next().is_none();
         let mut clock = match outer.as_ref().map(|outer| outer.clock) {
@@ -298,6 +313,7 @@ impl Contenders {
             }
             Some(clock) => clock,
         };
+
         // What a step or an inner race does begins only now, and so do the timeouts for it.
         clock.follows_wait &=
             !has_function(kind) && outer.as_ref().is_none_or(|outer| outer.kind != Kind::Step);
@@ -305,12 +321,14 @@ impl Contenders {
             outer.inner.insert(key.to_owned());
             parent.to_owned()
         });
+
         let reached = clock.read(now).time;
         let began = if reached > clock.position.time + START_MS {
             reached
         } else {
             clock.position.time
         };
+
         let mut contender = Contender {
             kind,
             clock,
@@ -319,6 +337,7 @@ impl Contenders {
             began,
             ..Contender::default()
         };
+
         let is_over = |record: &&Record| {
             record.status.is_finished() || (kind, record.status) == (Kind::Call, Status::Failed)
         };
@@ -328,6 +347,7 @@ impl Contenders {
         {
             contender.restore(record);
         }
+
         self.0.insert(key.to_owned(), contender);
     }
 
@@ -343,6 +363,7 @@ impl Contenders {
             }
             key = parent;
         }
+
         while let Some((key, rival)) = open.pop().and_then(|key| self.0.get_key_value(key)) {
             if rival.end.is_some() || rival.inner.is_empty() {
                 rivals.push((key.as_str(), rival));
@@ -350,12 +371,15 @@ impl Contenders {
                 open.extend(&rival.inner);
             }
         }
+
         rivals
     }
 
-    /// Whether an operation is held back at least until a rival's backoff ends, so that its task may be parked.
+    /// Whether an operation is held back at least until a rival's backoff ends, so that its task
+    /// may be parked.
     pub fn awaits_backoff(&self, key: &str) -> bool {
-        // Parking would repeat a branch's own code, and would fail the task if a question has expired.
+        // Parking would repeat a branch's own code, and would fail the task if a question has
+        // expired.
         let may_park = |held: &&Contender| {
             held.is_held && matches!(held.kind, Kind::Sleep | Kind::Event | Kind::Call)
         };
@@ -366,7 +390,8 @@ impl Contenders {
         })
     }
 
-    /// A branch without operations that goes on right after a wait outside the race is taken to have awaited it.
+    /// A branch without operations that goes on right after a wait outside the race is taken to
+    /// have awaited it.
     pub fn note_outside_end(&mut self, stored: u64, now: u64) {
         for Contender {
             kind, clock, inner, ..
@@ -399,18 +424,21 @@ impl Contenders {
         let Some(end) = self.get(key).and_then(|contender| contender.end) else {
             return;
         };
+
         let ties =
             |(_, rival): &(&str, &Contender)| rival.end.is_some_and(|other| other.time == end.time);
         let is_tied = has_waited && end.stored < end.time && self.rivals(key).iter().any(ties);
         let Some(contender) = self.get_mut(key) else {
             return;
         };
+
         let clock = contender.clock;
         contender.end = None;
         let restarted = |pause_ms: u64| Clock {
             timer_set_at: clock.timer_set_at,
             ..Clock::starting(end, now + pause_ms)
         };
+
         let pause_ms = if contender.kind == Kind::Step {
             0
         } else {
@@ -462,6 +490,7 @@ impl Contenders {
         else {
             return;
         };
+
         self.resume(key, now, is_wait);
         let Some(Contender {
             parent: Some(parent),
@@ -472,13 +501,16 @@ impl Contenders {
         else {
             return;
         };
+
         let Some(outer) = self.get_mut(&parent) else {
             return;
         };
+
         outer.inner.remove(key);
         if end.is_none() || is_held {
             return;
         }
+
         clock.follows_wait &= kind != Kind::Step;
         if outer.kind == Kind::Race {
             outer.end = end;

@@ -1,4 +1,5 @@
-//! The buyer's side of a negotiation. Each move is a step, and each wait for the seller is the wait for an event.
+//! The buyer's side of a negotiation. Each move is a step, and each wait for the seller is the wait
+//! for an event.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,8 @@ use crate::error::{Error, Result};
 /// The reason with which the server rejects a negotiation for its opener.
 const TASK_ENDED: &str = "its task has ended";
 
-/// A builder for a price negotiation. Await it to get the [`Deal`]. If no agreement is reached, it fails with the
-/// code `NoDeal`, and is not retried.
+/// A builder for a price negotiation. Await it to get the [`Deal`]. If no agreement is reached, it
+/// fails with the code `NoDeal`, and is not retried.
 #[must_use = "no offer is made until this is awaited"]
 pub struct Negotiate {
     task: Task,
@@ -43,10 +44,11 @@ enum Progress {
 }
 
 impl Task {
-    /// Negotiates a price with an agent, starting at `offer`. The task is parked while it waits for a response.
+    /// Negotiates a price with an agent, starting at `offer`. The task is parked while it waits for
+    /// a response.
     ///
-    /// The worker must have a [signing key](super::Worker::signing_key). To hire the agent, pass the deal to
-    /// [`Self::call_to`].
+    /// The worker must have a [signing key](super::Worker::signing_key). To hire the agent, pass
+    /// the deal to [`Self::call_to`].
     pub fn negotiate(&self, agent: impl Into<Target>, offer: &str) -> Negotiate {
         Negotiate {
             task: self.clone(),
@@ -66,7 +68,8 @@ impl Negotiate {
         }
     }
 
-    /// The capability that the deal covers. The default is the capability that you passed to `discover`.
+    /// The capability that the deal covers. The default is the capability that you passed to
+    /// `discover`.
     pub fn capability(self, capability: &str) -> Self {
         Self {
             seller: self.seller.capability(capability),
@@ -83,10 +86,12 @@ impl Negotiate {
                 "the offer of {offer} is above the limit of {limit}"
             )));
         }
+
         let opening = || Step::new(&format!("negotiate with {}", seller.name));
         let open = |step| request_step(task, step, self.open(offer, limit));
         let mut progress =
             open(opening().with_arguments(digest(json!([seller.key(), offer, limit])))).await?;
+
         loop {
             progress = match progress {
                 Progress::Open { id, opener } => {
@@ -121,6 +126,7 @@ impl Negotiate {
         for hyphen in [8, 13, 18, 23] {
             id.insert(hyphen, '-');
         }
+
         let terms = seller
             .capability
             .as_ref()
@@ -136,6 +142,7 @@ impl Negotiate {
             });
             api.post("/api/v1/negotiations", &request).await
         };
+
         match opening.await {
             Err(error) if error.code() == Some("not_found") => {
                 // The step fails, so that a retry looks for the agent again.
@@ -159,8 +166,10 @@ impl Negotiate {
         {
             current = Negotiation::read(attempt, id).await?;
         }
+
         Ok(match current {
-            // This fails the step. If the handler returns the error, a retry runs the step again and opens a new negotiation.
+            // This fails the step. If the handler returns the error, a retry runs the step again
+            // and opens a new negotiation.
             Some(negotiation) if negotiation.status == "expired" && opener == self.task.id() => {
                 return Err(self.no_deal("the negotiation has expired"));
             }

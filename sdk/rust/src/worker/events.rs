@@ -24,8 +24,8 @@ use crate::client::api::{escaped, task_path};
 use crate::client::{items, text};
 use crate::error::{Error, Result};
 
-/// An external event for a task. An event comes from a client's `notify` call or from a request to the task's
-/// callback URL.
+/// An external event for a task. An event comes from a client's `notify` call or from a request to
+/// the task's callback URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Event {
@@ -37,14 +37,15 @@ pub struct Event {
     pub raw: Vec<u8>,
     /// The HTTP headers of the callback request. Header names are in lower case.
     pub headers: BTreeMap<String, String>,
-    /// The raw query string of the callback request, without the `?`. It is empty if the request had no query
-    /// string.
+    /// The raw query string of the callback request, without the `?`. It is empty if the request
+    /// had no query string.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub query: String,
 }
 
 impl Event {
-    /// The event of an older library's record keeps that library's form, because it may be in a recorded digest.
+    /// The event of an older library's record keeps that library's form, because it may be in a
+    /// recorded digest.
     fn of(stored: &Value, is_older: bool) -> Result<Self> {
         let raw = match stored["text"].as_str() {
             Some(body) => body.as_bytes().to_vec(),
@@ -52,12 +53,14 @@ impl Event {
                 .decode(text(&stored["base64"]))
                 .map_err(Error::fatal)?,
         };
+
         let media_type = stored["headers"]["content-type"].as_str();
         let body: Value = if is_older {
             serde_json::from_slice(&raw).unwrap_or_default()
         } else {
             serde_json::from_str(&charset::decode(&raw, media_type)).unwrap_or_default()
         };
+
         Ok(Self {
             name: text(&stored["name"]).to_owned(),
             body,
@@ -81,8 +84,8 @@ pub struct Receive {
 }
 
 impl Receive {
-    /// Fails with the code `TimedOut` if no event arrives in this time. If the handler returns that error, the task
-    /// fails and is listed as a dead letter.
+    /// Fails with the code `TimedOut` if no event arrives in this time. If the handler returns that
+    /// error, the task fails and is listed as a dead letter.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self {
             timeout: Some(timeout),
@@ -109,6 +112,7 @@ impl Receive {
             key: operation.key.clone(),
             held: None,
         };
+
         let outcome = if operation.is_finished() {
             let stored = replayed(&operation).await;
             stored.map(|stored| receiver.held = Some(stored).filter(Value::is_object))
@@ -116,6 +120,7 @@ impl Receive {
             receiver.receive(&operation, timeout, has_default).await
         };
         operation.end(outcome).await?;
+
         let is_older = receiver
             .attempt
             .state
@@ -138,7 +143,8 @@ impl IntoFuture for Receive {
 
     fn into_future(self) -> Self::IntoFuture {
         let name = self.name.clone();
-        // Only a record that an earlier version of the handler has written with `within` gives no event.
+        // Only a record that an earlier version of the handler has written with `within` gives no
+        // event.
         Box::pin(async move { self.run(false).await?.ok_or_else(|| timed_out(&name)) })
     }
 }
@@ -147,7 +153,8 @@ fn timed_out(name: &str) -> Error {
     Error::timed_out(format!("the event '{name}' has not come in time"))
 }
 
-/// An operation's place in the line of its name. If it is dropped with an event, as a race's loser is, it gives that back.
+/// An operation's place in the line of its name. If it is dropped with an event, as a race's loser
+/// is, it gives that back.
 struct Receiver {
     attempt: Arc<Attempt>,
     name: String,
@@ -172,6 +179,7 @@ impl Receiver {
         } else {
             ms.map(|ms| timer_start(attempt, &self.key).saturating_add(ms))
         };
+
         attempt.change(|state| {
             let inbox = state.events.of(&self.name);
             inbox.receivers.push(self.key.clone());
@@ -179,6 +187,7 @@ impl Receiver {
                 .timeouts
                 .extend(until.map(|until| (self.key.clone(), until)));
         });
+
         if is_resumed {
             make_time_again(operation).await?;
         } else {
@@ -187,6 +196,7 @@ impl Receiver {
                 .commit_wait(None, |record| record.state.until = until.unwrap_or(0))
                 .await?;
         }
+
         self.await_event(operation, until).await?;
         let taking = |event: &Value| Next::Outcome {
             stored: ms_of(&event["at"]),
@@ -199,12 +209,14 @@ impl Receiver {
             .of(&self.name)
             .timely_event_for(&self.key)
             .map(taking);
+
         order(
             attempt,
             &self.key,
             next.unwrap_or(Next::Timer(until.unwrap_or(0))),
         )
         .await?;
+
         self.held = attempt.state.lock().events.of(&self.name).take(&self.key);
         match self.held.clone() {
             Some(event) => {
@@ -240,14 +252,17 @@ impl Receiver {
                 Duration::from_millis(until.saturating_sub(attempt.now_ms()))
             });
             if left.is_zero() {
-                // An event that was stored in time wins, even if its announcement is still on its way.
+                // An event that was stored in time wins, even if its announcement is still on its
+                // way.
                 attempt.state.lock().events.of(name).news += 1;
             }
+
             self.read().await?;
             let has_event = attempt.state.lock().events.of(name).has_event_for(key);
             if has_event || left.is_zero() {
                 return Ok(());
             }
+
             let has_news = |state: &mut State| {
                 let is_due = until.is_some_and(|until| until <= attempt.now_ms());
                 (is_due || state.events.has_news(name, key)).then_some(())
@@ -257,6 +272,7 @@ impl Receiver {
                     .await
                     .unwrap_or(Ok(()))
             };
+
             operation
                 .wait(
                     Wait::Event {
@@ -283,6 +299,7 @@ impl Receiver {
             let Some((after, news)) = next else {
                 return Ok(());
             };
+
             let path = task_path(
                 attempt.id(),
                 &format!("/events?untaken=true&after={after}&name={}", escaped(name)),
@@ -291,6 +308,7 @@ impl Receiver {
                 .unless_ended(attempt.api.get(&path))
                 .await?
                 .map_err(fatal_if_final)?;
+
             attempt.change(|state| {
                 let inbox = state.events.of(name);
                 if items(&events).is_empty() {
@@ -313,10 +331,12 @@ impl Drop for Receiver {
             key,
             held,
         } = self;
+
         // A parked or stopped handler gets its event in the replay.
         if attempt.check_running().is_err() {
             return;
         }
+
         attempt.change(|state| {
             let inbox = state.events.of(name);
             inbox.leave(key);
@@ -348,6 +368,7 @@ pub(super) async fn url(attempt: &Arc<Attempt>, name: &str) -> Result<String> {
             Ok(text(&answer.map_err(fatal_if_final)?["url"]).to_owned())
         })
     };
+
     Step::new(&format!("url of {name}"))
         .id("url")
         .run(attempt, ask)

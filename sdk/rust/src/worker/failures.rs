@@ -1,4 +1,5 @@
-//! Remembers the operations that have failed, and decides which of them the next try runs again. It does no I/O.
+//! Remembers the operations that have failed, and decides which of them the next try runs again. It
+//! does no I/O.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -65,8 +66,8 @@ impl Failures {
         });
     }
 
-    /// Lets the next try of `outer` repeat the failed steps that it has not dealt with, and take another way after them.
-    /// Returns their keys, those that `cause` came from first.
+    /// Lets the next try of `outer` repeat the failed steps that it has not dealt with, and take
+    /// another way after them. Returns their keys, those that `cause` came from first.
     pub fn prepare_retry(
         &mut self,
         records: &mut Records,
@@ -79,6 +80,7 @@ impl Failures {
         for Failure { key, parent, .. } in &blamed {
             let record = records.change(key);
             record.status = Status::Failed;
+
             // A child's end stays in the stream, since the next try finds the same child.
             if record.kind != Kind::Call {
                 self.move_mark_back(
@@ -89,15 +91,18 @@ impl Failures {
                 moved.insert(parent.clone());
             }
         }
+
         if outer == ROOT {
             self.flag_cleanup(records, &blamed);
         }
+
         // The operations after the last write may be those that clean up after the error.
         if let Some(place) = self.last_writes.remove(outer) {
             self.move_mark_back(records, outer, place);
         } else if !is_replaying {
             records.marks.remove(outer);
         }
+
         // Marks that have moved back are in no operation's record, so the handler's own has them.
         if !records.all().is_empty() {
             let own = records.change(ROOT);
@@ -108,7 +113,9 @@ impl Failures {
                     .into_iter()
                     .flat_map(|marks| marks.scopes.into_keys()),
             );
-            // A completed step never runs again, and its marks would make this record grow with every retry.
+
+            // A completed step never runs again, and its marks would make this record grow with
+            // every retry.
             moved.retain(|key| {
                 records
                     .get(key)
@@ -116,6 +123,7 @@ impl Failures {
             });
             records.set_marks(ROOT, &Vec::from_iter(moved));
         }
+
         blamed.into_iter().map(|failure| failure.key).collect()
     }
 
@@ -133,7 +141,9 @@ impl Failures {
         self.unended = unended
             .map(|(place, failure)| (failure.key.clone(), place))
             .collect();
-        // Equal errors may be those of earlier steps that were dealt with. Only the last counts, with the steps inside it.
+
+        // Equal errors may be those of earlier steps that were dealt with. Only the last counts,
+        // with the steps inside it.
         let last = inside
             .iter()
             .rfind(|failure| failure.error == *cause)
@@ -144,6 +154,7 @@ impl Failures {
                     .as_ref()
                     .is_some_and(|last| key == last || is_inside(key, last))
         };
+
         let (mut blamed, others): (Vec<_>, Vec<_>) = inside.into_iter().partition(is_cause);
         blamed.extend(
             others
@@ -159,7 +170,9 @@ impl Failures {
             .filter_map(|failure| records.get(&failure.key))
             .map(peer_of)
             .collect();
-        // By the scope that got the error. What begins elsewhere meanwhile is another branch's work.
+
+        // By the scope that got the error. What begins elsewhere meanwhile is another branch's
+        // work.
         let mut firsts = HashMap::new();
         for (record, at) in blamed
             .iter()
@@ -170,10 +183,12 @@ impl Failures {
                 .and_modify(|first: &mut usize| *first = at.min(*first))
                 .or_insert(at);
         }
+
         for (place, key) in self.begun.iter().enumerate() {
             let Some(record) = records.get(key) else {
                 continue;
             };
+
             let acts = record.status == Status::Completed
                 && matches!(record.kind, Kind::Step | Kind::Call);
             let is_later = firsts

@@ -1,4 +1,5 @@
-//! The steps with which a handler finds and messages other agents, and what it knows of the agent that it works for.
+//! The steps with which a handler finds and messages other agents, and what it knows of the agent
+//! that it works for.
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -13,7 +14,8 @@ use crate::client::fleet::send_message;
 use crate::client::{Discovery, Target, text};
 use crate::error::{Error, Result};
 
-/// Runs requests as a step, even if a budget is spent. If the server refuses one, the task is not tried again.
+/// Runs requests as a step, even if a budget is spent. If the server refuses one, the task is not
+/// tried again.
 pub fn request_step<'a, T: Serialize + DeserializeOwned + Send + 'a>(
     task: &'a Task,
     step: Step,
@@ -65,8 +67,8 @@ impl Task {
         self.0.task["trigger"]["message_id"].as_str()
     }
 
-    /// Returns the agents that have this capability and match the filters. The search is recorded as a step, so a
-    /// replay returns the same list.
+    /// Returns the agents that have this capability and match the filters. The search is recorded
+    /// as a step, so a replay returns the same list.
     pub fn discover(&self, capability: &str) -> Discovery {
         let task = self.clone();
         let step = Step::new(&format!("discover {capability}"));
@@ -80,8 +82,8 @@ impl Task {
         })
     }
 
-    /// Sends a message to an agent exactly once, and returns the message id. A string payload is sent as
-    /// `{"text": payload}`.
+    /// Sends a message to an agent exactly once, and returns the message id. A string payload is
+    /// sent as `{"text": payload}`.
     pub async fn send(
         &self,
         agent: impl Into<Target>,
@@ -105,9 +107,11 @@ impl Task {
         request_step(self, step, sending).await
     }
 
-    /// Publishes data to a realtime channel. The worker's agent must be bound to the app that owns the channel.
+    /// Publishes data to a realtime channel. The worker's agent must be bound to the app that owns
+    /// the channel.
     ///
-    /// If the channel does not store history, a worker crash can cause the data to be published twice.
+    /// If the channel does not store history, a worker crash can cause the data to be published
+    /// twice.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let step = Step::new(&format!("publish to {channel}")).with_effect(digest(data.clone()));
@@ -129,6 +133,7 @@ async fn publish(task: &Task, channel: &str, data: Value) -> Result {
         }
         published => published,
     };
+
     match published {
         Err(error) if error.code() == Some("unauthorized") => {
             let advice = format!(

@@ -9,7 +9,8 @@ use super::replay::Replay;
 use super::scope::{Scope, Wait};
 use crate::error::Result;
 
-/// Called before a step or a race starts new work. If the next worker is to do that work, this waits until the attempt ends.
+/// Called before a step or a race starts new work. If the next worker is to do that work, this
+/// waits until the attempt ends.
 pub async fn hold_if_draining(operation: &Operation) -> Result {
     let Operation { attempt, key, .. } = operation;
     let is_spawned = PLACE.try_with(|_| ()).is_err();
@@ -25,12 +26,14 @@ fn may_hold(replay: &Replay, key: &str, is_spawned: bool) -> bool {
     let path = &replay.scope(key).path;
     let enclosing = || path.iter().filter(|outer| *outer != key && *outer != ROOT);
     let is_inside = |kind| enclosing().any(|outer| replay.scope(outer).identity.kind == kind);
-    // While the handover waits for another step, a held branch could lose a race that it would have won. That step may
-    // also be waiting for a task that it has spawned.
+
+    // While the handover waits for another step, a held branch could lose a race that it would have
+    // won. That step may also be waiting for a task that it has spawned.
     let cannot_wait = (is_inside(Kind::Race) || is_spawned)
         && replay
             .scopes()
             .any(|scope| is_running_step(scope) && scope.path != *path);
+
     // If a replay would fail, the task's only chance is to finish on this worker.
     let cannot_replay = !is_requested(replay)
         && replay

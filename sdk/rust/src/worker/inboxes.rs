@@ -1,7 +1,8 @@
 //! The events that an attempt has read, and which operation takes which. It does no I/O.
 //!
-//! The waiting operations of one name stand in a line, and the nth of them gets the nth event that no record has taken.
-//! An operation whose timeout ended before that event was stored leaves it to the next.
+//! The waiting operations of one name stand in a line, and the nth of them gets the nth event that
+//! no record has taken. An operation whose timeout ended before that event was stored leaves it to
+//! the next.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -35,7 +36,8 @@ pub struct EventInbox {
 }
 
 impl EventInbox {
-    /// The next event at an operation's place in the line, even if it came too late for that operation.
+    /// The next event at an operation's place in the line, even if it came too late for that
+    /// operation.
     fn event_for(&self, key: &str) -> Option<&Value> {
         let mut events = self.events.values().peekable();
         for receiver in &self.receivers {
@@ -81,7 +83,8 @@ impl EventInbox {
 
     /// Undoes that the operation with this key has taken the event.
     pub fn give_back(&mut self, key: &str, event: Value, records: &mut Records) {
-        // The server leaves out only what is taken, so it may list this event again once that is stored.
+        // The server leaves out only what is taken, so it may list this event again once that is
+        // stored.
         self.given_back.insert(number_of(&event));
         self.events.insert(number_of(&event), event);
         if records
@@ -137,8 +140,9 @@ impl EventInboxes {
         inbox.map_or(0, |inbox| inbox.read_to.max(inbox.taken_to))
     }
 
-    /// Gives back the events that a race's losers have taken, unless an operation has followed on them. It goes by the
-    /// records, since a replay may have its winner before a loser runs. Returns the operations to wake.
+    /// Gives back the events that a race's losers have taken, unless an operation has followed on
+    /// them. It goes by the records, since a replay may have its winner before a loser runs.
+    /// Returns the operations to wake.
     pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
         let losers = records.inside(key).filter(|record| record.status.is_open());
         let losers: Vec<String> = losers.map(|record| record.key.clone()).collect();
@@ -154,6 +158,7 @@ impl EventInboxes {
             }
             woken.extend(self.withdraw_inside(&loser, records));
         }
+
         woken
     }
 

@@ -1,6 +1,7 @@
 //! Keeps this library from replaying the records of a library in another language.
 //!
-//! The languages hash arguments and encode results differently, so such a replay could repeat a step or misread its result.
+//! The languages hash arguments and encode results differently, so such a replay could repeat a
+//! step or misread its result.
 
 use serde_json::Value;
 

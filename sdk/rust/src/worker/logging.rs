@@ -4,8 +4,8 @@ use log::{Level, Log, Metadata, Record};
 
 use super::attempt::PLACE;
 
-/// Stores a log line with the current task and step. Does nothing outside a handler. Call this function directly or
-/// from a `tracing` layer.
+/// Stores a log line with the current task and step. Does nothing outside a handler. Call this
+/// function directly or from a `tracing` layer.
 pub fn log_to_task(level: Level, line: &str) {
     let level = match level {
         Level::Error => "error",

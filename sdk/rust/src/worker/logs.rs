@@ -26,17 +26,20 @@ impl Logs {
         self.unsent.is_empty()
     }
 
-    /// A line's id is its text and its place in the handler, so the server drops what a replay writes again.
+    /// A line's id is its text and its place in the handler, so the server drops what a replay
+    /// writes again.
     pub fn add(&mut self, key: &str, scope: &Scope, level: &str, line: &str, now: u64) {
         if scope.is_replaying {
             return;
         }
+
         let message = &line[..line.floor_char_boundary(MESSAGE_BYTES_MAX)];
         let place = digest(json!([key, scope.tries, scope.last_order, level, message]));
         let occurrence = self
             .occurrences
             .get(&place)
             .map_or(1, |earlier| earlier + 1);
+
         let mut line = json!({ "id": format!("{place}-{occurrence}"), "at_ms": now, "level": level, "message": message });
         if key != ROOT {
             line["key"] = key.into();
@@ -45,6 +48,7 @@ impl Logs {
         if self.occurrences.len() >= LINES_MAX {
             self.occurrences.clear();
         }
+
         self.occurrences.insert(place, occurrence);
         if self.unsent.len() >= LINES_MAX {
             self.unsent.pop_front();

@@ -1,7 +1,7 @@
 //! Runs a child for each of many inputs.
 //!
-//! It commits only while the handler waits for its next results, in an operation called a *pull*. So the handler may write
-//! and run other operations between two results.
+//! It commits only while the handler waits for its next results, in an operation called a *pull*.
+//! So the handler may write and run other operations between two results.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -36,11 +36,13 @@ const RECORD_BYTES: usize = 600;
 pub struct MapResult {
     /// The index of the child's input.
     pub index: usize,
-    /// The result or error of the child. If the child returned no result, this is the text that the child wrote.
+    /// The result or error of the child. If the child returned no result, this is the text that the
+    /// child wrote.
     pub output: Result<Value>,
 }
 
-/// Runs one child task for each input. [`Self::next`] returns the results in the order in which the children end.
+/// Runs one child task for each input. [`Self::next`] returns the results in the order in which the
+/// children end.
 #[must_use = "no child is created until `next` is awaited"]
 pub struct Map {
     attempt: Arc<Attempt>,
@@ -100,11 +102,13 @@ impl Map {
             id,
             ..
         } = self;
+
         if self.limit == 0 {
             return Err(Error::fatal(
                 "the `limit` of task.map() must be a number that is 1 or more",
             ));
         }
+
         let inputs = self
             .inputs
             .as_ref()
@@ -113,6 +117,7 @@ impl Map {
             .iter()
             .map(|input| digest(json!([target.key(), input])))
             .collect();
+
         let name = id
             .clone()
             .unwrap_or_else(|| format!("{}:{}", target.key(), digest(json!(digests))));
@@ -122,12 +127,14 @@ impl Map {
             .lock()
             .replay
             .next_key(&parent, format!("map:{name}"));
+
         let field = |name: &str| {
             self.fields
                 .iter()
                 .rfind(|(field, _)| field == name)
                 .map(|(_, value)| value)
         };
+
         let has_variant = id.is_none() && (is_id(&target.name) || is_did(&target.name));
         let mut mapping = Mapping {
             variant: has_variant
@@ -147,6 +154,7 @@ impl Map {
             },
             digests,
         };
+
         for (index, input) in inputs.iter().enumerate() {
             if !mapping
                 .restore(index)
@@ -163,6 +171,7 @@ impl Map {
                     .push_back((index, child_request(submission.unstreamed()?)?));
             }
         }
+
         Ok(mapping)
     }
 }
@@ -190,7 +199,8 @@ struct Mapping {
     label: String,
     limit: usize,
     digests: Vec<String>,
-    /// The key of a map to an agent lacks a capability or an agreement that is set as a field, so its records have them.
+    /// The key of a map to an agent lacks a capability or an agreement that is set as a field, so
+    /// its records have them.
     variant: Option<String>,
     capability: Option<String>,
     progress: Progress,
@@ -222,10 +232,12 @@ impl Mapping {
         let Some(record) = replay.reach(&key) else {
             return Ok(false);
         };
+
         check_input(record, &self.digests[index], &self.label)?;
         if record.state.variant.is_some() && record.state.variant != self.variant {
             return Err(self.swapped());
         }
+
         if is_over(record.status) {
             self.progress
                 .recorded
@@ -243,6 +255,7 @@ impl Mapping {
         } else {
             return Ok(false);
         }
+
         Ok(true)
     }
 
@@ -255,6 +268,7 @@ impl Mapping {
                 Identity::new(Kind::Call, name, "", None),
             )
             .await?;
+
             let pulled = if self.progress.recorded.is_empty() {
                 self.run(&pull).await
             } else {
@@ -262,9 +276,11 @@ impl Mapping {
             };
             pull.end(pulled).await?;
         }
+
         let Some(index) = self.progress.ready.pop_front() else {
             return Ok(None);
         };
+
         self.progress.unyielded -= 1;
         let output = self
             .attempt
@@ -299,6 +315,7 @@ impl Mapping {
                     unwritten.push(key.clone());
                 }
             }
+
             replay.set_order(&pull.key, order);
             if let Some((contender, record)) = replay
                 .contenders
@@ -307,8 +324,10 @@ impl Mapping {
             {
                 contender.restore(record);
             }
+
             self.progress.ready.push_back(index);
         }
+
         if unwritten.is_empty() {
             Ok(())
         } else {
@@ -323,6 +342,7 @@ impl Mapping {
             .replay
             .scope_mut(&pull.key)
             .is_restored = !self.progress.open.is_empty();
+
         self.resolve_provider().await?;
         while self.progress.ended.is_empty() {
             self.create_more();
@@ -338,8 +358,10 @@ impl Mapping {
                     .await?;
                 refusal.map_or(Ok(()), Err)?;
             }
+
             self.read_ends(pull).await?;
         }
+
         self.create_more();
         pull.commit(|state| self.record_ended(state, pull)).await
     }
@@ -356,6 +378,7 @@ impl Mapping {
                 .iter_mut()
                 .for_each(|(_, task)| task["provider_agent_id"] = json!(id));
         }
+
         Ok(())
     }
 
@@ -392,6 +415,7 @@ impl Mapping {
             let Ok(child) = child.map_err(|error| refusal.get_or_insert(error)) else {
                 continue;
             };
+
             // A lost attempt may have created a child under this key for another map.
             if self
                 .capability
@@ -401,6 +425,7 @@ impl Mapping {
                 *refusal = Some(self.swapped());
                 continue;
             }
+
             let key = self.key_of(index);
             let id = text(&child["id"]);
             let now = state.replay.now();
@@ -409,6 +434,7 @@ impl Mapping {
                 .records
                 .get(&key)
                 .map_or(1, |record| record.tries + 1);
+
             let record = state.replay.put(&self.parent, &key);
             record.state.variant.clone_from(&self.variant);
             record.kind = Kind::Call;
@@ -423,16 +449,19 @@ impl Mapping {
                 .scope_mut(&pull.key)
                 .held
                 .push(task_part(&child).into());
+
             state
                 .outcomes
                 .listen(format!("child:{id}"), &self.listener.key);
             self.progress.open.insert(id.to_owned(), index);
             written.push(key);
         }
+
         written
     }
 
-    /// Puts the children that have ended into the order of their times, and returns the name of the first one's outcome.
+    /// Puts the children that have ended into the order of their times, and returns the name of the
+    /// first one's outcome.
     fn sort_ends(&self) -> Option<String> {
         let Outcomes { inboxes, times, .. } = &mut self.attempt.state.lock().outcomes;
         let name_of = |child: &Value| format!("child:{}", text(&child["id"]));
@@ -459,6 +488,7 @@ impl Mapping {
             };
             pull.order_outcome(&first).await?;
         }
+
         let mut bytes = 0;
         // In a race, another branch may come between any two children.
         while bytes < if is_in_race { 1 } else { PULL_BYTES }
@@ -473,6 +503,7 @@ impl Mapping {
                 .get(text(&child["id"]))
                 .copied()
                 .unwrap_or_default();
+
             let end = End::of(&self.attempt, child, None).await?;
             self.listener
                 .until(|inbox| Some(inbox.ended.pop_front()))
@@ -483,6 +514,7 @@ impl Mapping {
             self.progress.unended -= 1;
             self.progress.ended.push((index, end));
         }
+
         Ok(())
     }
 
@@ -506,6 +538,7 @@ impl Mapping {
             self.progress.ready.push_back(index);
             written.push(key);
         }
+
         written
     }
 }

@@ -59,6 +59,7 @@ pub(super) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
     if (has_room || !attempt.has_budget) && !attempt.state.lock().is_spent {
         return Ok(());
     }
+
     Box::pin(wait_for_room(
         attempt,
         if_parkable(attempt, key),
@@ -67,7 +68,8 @@ pub(super) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
     .await
 }
 
-/// Nothing if a replay would pay again: for anything in a step, and in the handler for what follows its last operation.
+/// Nothing if a replay would pay again: for anything in a step, and in the handler for what follows
+/// its last operation.
 fn if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
     let has_paid = |key: &String| {
@@ -112,15 +114,19 @@ fn report_of(attempt: &Attempt, key: &str, amounts: &Value, is_acquiring: bool) 
         identity,
         ..
     } = state.replay.scope_mut(key);
+
     reports.has_acquired |= is_acquiring;
-    // After an operation, a report may be about that one's result, which a replay gets without paying again.
+    // After an operation, a report may be about that one's result, which a replay gets without
+    // paying again.
     let is_real = is_step && (reports.has_acquired || *last_order == 0);
     if !is_real && was_passed {
         return None;
     }
+
     if reports.last_order.replace(*last_order) != Some(*last_order) {
         reports.counts.clear();
     }
+
     let place = digest(json!([
         key,
         last_order,
@@ -132,12 +138,14 @@ fn report_of(attempt: &Attempt, key: &str, amounts: &Value, is_acquiring: bool) 
         .entry(place.clone())
         .and_modify(|count| *count += 1)
         .or_insert(1);
+
     let ticket = format!("{place}-{occurrence}");
     let id = if *last_order > 0 && !is_real {
         ticket.clone()
     } else {
         random_key()
     };
+
     Some(
         json!({ "id": id, "ticket": ticket, "amounts": amounts, "step": is_step.then_some(&identity.label) }),
     )

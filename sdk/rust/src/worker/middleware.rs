@@ -12,7 +12,8 @@ use super::operation::Operation;
 use super::task::Task;
 use crate::error::{Error, Result};
 
-/// A future that runs the remaining middleware and then the handler or step. It resolves to the result as JSON.
+/// A future that runs the remaining middleware and then the handler or step. It resolves to the
+/// result as JSON.
 pub type Next = BoxFuture<'static, Result<Value>>;
 
 pub type Middleware = Arc<dyn Fn(Invocation, Next) -> Next + Send + Sync>;
@@ -52,10 +53,13 @@ impl fmt::Display for InvocationKind {
 pub fn wrap(call: &Invocation, work: Next) -> Next {
     let attempt = call.task.0.clone();
     let innermost: Next = Box::pin(async move {
-        // Whatever the middleware has awaited, the first operations of `work` begin in a fixed order.
+        // Whatever the middleware has awaited, the first operations of `work` begin in a fixed
+        // order.
         attempt.state.lock().anchor();
         let outcome = work.await;
-        // Operations return an error once the task is parked or cancelled, which must not be reported as a failure.
+
+        // Operations return an error once the task is parked or cancelled, which must not be
+        // reported as a failure.
         let is_interrupted =
             attempt.stop_reason().is_some() && !outcome.as_ref().is_err_and(Error::is_fatal);
         if is_interrupted {
@@ -64,6 +68,7 @@ pub fn wrap(call: &Invocation, work: Next) -> Next {
             outcome
         }
     });
+
     call.task
         .0
         .process
@@ -77,8 +82,8 @@ pub fn wrap(call: &Invocation, work: Next) -> Next {
         })
 }
 
-/// A step's future may borrow from its handler and need not be `Send`. It is therefore polled beside the middleware, whose
-/// `Next` only starts it and receives its result.
+/// A step's future may borrow from its handler and need not be `Send`. It is therefore polled
+/// beside the middleware, whose `Next` only starts it and receives its result.
 pub async fn wrap_step(
     Operation { attempt, key, .. }: &Operation,
     name: &str,
@@ -90,6 +95,7 @@ pub async fn wrap_step(
         let _unless_dropped = start.send(());
         finished.await?
     });
+
     let call = Invocation {
         kind: InvocationKind::Step,
         name: name.to_owned(),
@@ -105,6 +111,7 @@ pub async fn wrap_step(
         }
         pending().await
     };
+
     tokio::select! {
         biased;
         outcome = attempt.unless_ended(attempt.run_in(key, wrap(&call, next))) => outcome?,

@@ -135,8 +135,8 @@ impl Worker {
         Ok(Self::of(Api::new(url, key, KEY_NAME)?))
     }
 
-    /// Creates a worker for a key that changes. The worker calls `key` for each request and connection, and calls
-    /// it again if the server rejects the key.
+    /// Creates a worker for a key that changes. The worker calls `key` for each request and
+    /// connection, and calls it again if the server rejects the key.
     pub fn with_key_fn<F>(url: &str, key: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<String>> + Send + 'static,
@@ -158,13 +158,14 @@ impl Worker {
         }
     }
 
-    /// Creates a worker from `MUSTER_URL` and `MUSTER_KEY`, which are read from the environment or from `./.env`.
+    /// Creates a worker from `MUSTER_URL` and `MUSTER_KEY`, which are read from the environment or
+    /// from `./.env`.
     pub fn from_env() -> Result<Self> {
         Self::new(&settings::url(), &settings::key(KEY_NAME)?)
     }
 
-    /// Registers the handler of a capability. The worker runs up to `slots` tasks of this capability at the same
-    /// time.
+    /// Registers the handler of a capability. The worker runs up to `slots` tasks of this
+    /// capability at the same time.
     pub fn task<T, F>(
         self,
         capability: &str,
@@ -203,8 +204,8 @@ impl Worker {
         self
     }
 
-    /// Like [`Self::task_with`], but the handler also receives the deserialized input. A task with an invalid input
-    /// fails without retrying.
+    /// Like [`Self::task_with`], but the handler also receives the deserialized input. A task with
+    /// an invalid input fails without retrying.
     pub fn typed_task<Input, Output, F>(
         self,
         task_type: TaskType<Input, Output>,
@@ -224,15 +225,16 @@ impl Worker {
 
     /// Registers the handler for messages of this type.
     ///
-    /// Each message runs as a task on one worker, with the payload as its input. The message is acknowledged if the
-    /// task completes, and rejected if the task fails after all its tries.
+    /// Each message runs as a task on one worker, with the payload as its input. The message is
+    /// acknowledged if the task completes, and rejected if the task fails after all its tries.
     ///
-    /// The special type `"vote"` handles team votes. [`Task::text`] contains the question. Return one of
-    /// [`Task::options`], or return `None` to abstain.
+    /// The special type `"vote"` handles team votes. [`Task::text`] contains the question. Return
+    /// one of [`Task::options`], or return `None` to abstain.
     ///
-    /// The special type `"offer"` handles price offers, and requires a [signing key](Self::signing_key). The input
-    /// contains the buyer's `amount` and `terms`, and the `price` that applies if you accept. Return `true` to
-    /// accept, `false` to reject, or an amount to make a counter-offer.
+    /// The special type `"offer"` handles price offers, and requires a [signing
+    /// key](Self::signing_key). The input contains the buyer's `amount` and `terms`, and the
+    /// `price` that applies if you accept. Return `true` to accept, `false` to reject, or an amount
+    /// to make a counter-offer.
     pub fn on<T, F>(
         self,
         kind: &str,
@@ -269,8 +271,8 @@ impl Worker {
 
     /// Sets the Ed25519 seed for signing offers. The seed has 32 bytes, encoded as base64 or hex.
     ///
-    /// The default is `MUSTER_SIGNING_KEY` from the environment or from `./.env`. If the agent has no public key
-    /// yet, the worker registers the public key of this seed.
+    /// The default is `MUSTER_SIGNING_KEY` from the environment or from `./.env`. If the agent has
+    /// no public key yet, the worker registers the public key of this seed.
     pub fn signing_key(self, seed: &str) -> Self {
         Self {
             signing_key: Some(seed.to_owned()),
@@ -289,12 +291,12 @@ impl Worker {
         }
     }
 
-    /// Serves HTTP health probes on this port. The default is `MUSTER_PROBE_PORT`. Without a port, probes are
-    /// disabled.
+    /// Serves HTTP health probes on this port. The default is `MUSTER_PROBE_PORT`. Without a port,
+    /// probes are disabled.
     ///
-    /// The probes respond with 200 or 503. `/live` fails after the Tokio runtime has been blocked for five seconds.
-    /// `/ready` also fails while the worker is disconnected or shutting down. The worker listens on all interfaces
-    /// unless you set `MUSTER_PROBE_HOST`.
+    /// The probes respond with 200 or 503. `/live` fails after the Tokio runtime has been blocked
+    /// for five seconds. `/ready` also fails while the worker is disconnected or shutting down. The
+    /// worker listens on all interfaces unless you set `MUSTER_PROBE_HOST`.
     pub fn probe_port(self, port: u16) -> Self {
         Self {
             probe_port: Some(port),
@@ -302,8 +304,8 @@ impl Worker {
         }
     }
 
-    /// Registers a function that wraps every run of a handler and every try of a step. The first middleware that
-    /// you register is the outermost.
+    /// Registers a function that wraps every run of a handler and every try of a step. The first
+    /// middleware that you register is the outermost.
     ///
     /// ```no_run
     /// # fn main() -> muster_agents::Result {
@@ -313,11 +315,12 @@ impl Worker {
     /// # Ok(()) }
     /// ```
     ///
-    /// Middleware is not called for steps whose results are replayed. When a task is parked or stopped, the
-    /// middleware is dropped with the handler and receives no error. A panic is treated as an error of the handler.
+    /// Middleware is not called for steps whose results are replayed. When a task is parked or
+    /// stopped, the middleware is dropped with the handler and receives no error. A panic is
+    /// treated as an error of the handler.
     ///
-    /// If you wrap a handler's `next` in a span or a task-local value, the steps of the handler also see it. If you
-    /// wrap a step's `next`, the code of that step does not see it.
+    /// If you wrap a handler's `next` in a span or a task-local value, the steps of the handler
+    /// also see it. If you wrap a step's `next`, the code of that step does not see it.
     pub fn middleware<F>(
         mut self,
         middleware: impl Fn(Invocation, Next) -> F + Send + Sync + 'static,
@@ -333,8 +336,8 @@ impl Worker {
     /// Sets how long the worker waits for running steps during shutdown. The default is 25 seconds.
     /// `MUSTER_DRAIN_SECONDS` overrides this option.
     ///
-    /// During shutdown, the worker returns each task to the queue before its next step. After this time, the worker
-    /// returns all remaining tasks.
+    /// During shutdown, the worker returns each task to the queue before its next step. After this
+    /// time, the worker returns all remaining tasks.
     pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
         Self {
             drain_timeout,
@@ -350,8 +353,8 @@ impl Worker {
         }
     }
 
-    /// Runs the worker until the process receives SIGTERM or Ctrl-C, or until the server rejects the worker. A
-    /// second signal immediately returns all tasks to the queue.
+    /// Runs the worker until the process receives SIGTERM or Ctrl-C, or until the server rejects
+    /// the worker. A second signal immediately returns all tasks to the queue.
     pub async fn run(self) -> Result {
         let signals = Signals::listen()?;
         let _on_drop = self.release.clone().drop_guard();
@@ -359,8 +362,8 @@ impl Worker {
         self.start(drain, Some(signals))?.await?
     }
 
-    /// Like [`Self::run`], but stops when `shutdown` resolves. Dropping the future returns the worker's tasks to
-    /// the queue.
+    /// Like [`Self::run`], but stops when `shutdown` resolves. Dropping the future returns the
+    /// worker's tasks to the queue.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result {
         let _on_drop = self.release.clone().drop_guard();
         let drain = self.release.child_token();

@@ -1,7 +1,9 @@
-//! Decides which record belongs to which of the operations that share a name within a scope. It does no I/O.
+//! Decides which record belongs to which of the operations that share a name within a scope. It
+//! does no I/O.
 //!
-//! While they begin in a fixed order, the nth gets the nth record. A step's function is a closure, of which nothing can be
-//! compared. So once the order is known to vary, a replay of steps without an id stops.
+//! While they begin in a fixed order, the nth gets the nth record. A step's function is a closure,
+//! of which nothing can be compared. So once the order is known to vary, a replay of steps without
+//! an id stops.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -55,6 +57,7 @@ impl Namesakes {
             else {
                 continue;
             };
+
             namesakes.is_unordered |= state.unordered;
             namesakes.has_overlapped |=
                 std::mem::replace(&mut last_order, *order).is_none_or(|last| *began < last);
@@ -71,6 +74,7 @@ impl Namesakes {
                     .push_back(number);
             }
         }
+
         Self { stem, ..namesakes }
     }
 
@@ -95,7 +99,8 @@ impl Namesakes {
         self.take(self.count)
     }
 
-    /// For sleeps, whose durations are often computed from the clock. So they tell apart only those that overlap.
+    /// For sleeps, whose durations are often computed from the clock. So they tell apart only those
+    /// that overlap.
     pub fn key_by_digest_or_place(&mut self, digest: &str) -> String {
         let own = self
             .recorded
@@ -107,13 +112,15 @@ impl Namesakes {
         } else {
             None
         };
+
         match found {
             Some(number) => self.take(number),
             None => self.key_by_place(),
         }
     }
 
-    /// While the order is fixed, an operation gets its place's record even with other arguments, which may come from a clock.
+    /// While the order is fixed, an operation gets its place's record even with other arguments,
+    /// which may come from a clock.
     pub fn key_by_arguments(&mut self, digest: &str, name: &str) -> Result<String> {
         let own = self
             .recorded
@@ -124,12 +131,14 @@ impl Namesakes {
         if own.as_deref() == Some(digest) {
             return Ok(self.take(self.count));
         }
+
         if self.overruled.contains(digest) {
             return Err(Error::diverged(format!(
                 "the steps named '{name}' started in a different order than in an earlier attempt. To let \
                  a replay tell these steps apart, wrap each of them in an outer step that has a unique id"
             )));
         }
+
         if let Some(number) = self.first_untaken(digest) {
             self.is_unordered = true;
             return Ok(self.take(number));
@@ -138,6 +147,7 @@ impl Namesakes {
             self.highest = self.highest.max(self.count) + 1;
             return Ok(self.take(self.highest));
         }
+
         self.overruled.extend(own);
         Ok(self.key_by_place())
     }
@@ -152,7 +162,9 @@ impl Namesakes {
             self.is_reordered |= fitting.is_none();
             return Ok(self.take(number));
         }
-        // In sequential code, a match at another place was an accident, and has left another record over.
+
+        // In sequential code, a match at another place was an accident, and has left another record
+        // over.
         if is_taken && !self.may_be_parallel {
             own = self
                 .recorded
@@ -161,6 +173,7 @@ impl Namesakes {
                 .filter(|number| !self.taken.contains(number))
                 .min();
         }
+
         let order_varies = self.is_unordered || (self.may_be_parallel && self.is_reordered);
         if let Some(number) = own.filter(|_| !order_varies) {
             self.overruled.extend(self.recorded[&number].clone());
@@ -169,15 +182,18 @@ impl Namesakes {
         if self.overruled.contains(digest) {
             return Err(repeated(name, "would repeat"));
         }
+
         self.new_effect = Some(name.to_owned());
         if own.is_none() {
             return Ok(self.key_by_place());
         }
+
         self.highest = self.highest.max(self.count) + 1;
         Ok(self.take(self.highest))
     }
 
-    /// A new effect beside a completed one that nothing has claimed may be the same one with other arguments.
+    /// A new effect beside a completed one that nothing has claimed may be the same one with other
+    /// arguments.
     pub fn check_effects(&self) -> Result {
         match &self.new_effect {
             Some(name) if !self.completed.is_subset(&self.taken) => {

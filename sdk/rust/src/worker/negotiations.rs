@@ -56,6 +56,7 @@ impl Negotiation {
                 .iter()
                 .filter(|offer| offer.agent_id != last.agent_id)
         };
+
         Some(Position {
             theirs: last.amount,
             is_signed: last.signature.is_some(),
@@ -67,7 +68,8 @@ impl Negotiation {
 
     /// Makes the chosen move if it is this agent's turn. Returns whether it was.
     ///
-    /// A move that loses a race is not an error, because the server announces what has overtaken it.
+    /// A move that loses a race is not an error, because the server announces what has overtaken
+    /// it.
     pub async fn answer(
         &self,
         attempt: &Attempt,
@@ -84,6 +86,7 @@ impl Negotiation {
         let Some(position) = self.position().filter(|_| is_own_turn) else {
             return Ok(false);
         };
+
         let signer = attempt.agent.signer(&attempt.api).await?;
         let (action, body) = match choose(&position) {
             Move::Accept => {
@@ -110,6 +113,7 @@ impl Negotiation {
             }
             Move::Reject(reason) => ("/reject", json!({ "reason": reason })),
         };
+
         if let Err(error) = attempt.api.post(&path(id, action), &body).await
             && (error.is_retryable()
                 || Self::read(attempt, id)
@@ -118,6 +122,7 @@ impl Negotiation {
         {
             return Err(error);
         }
+
         Ok(true)
     }
 }

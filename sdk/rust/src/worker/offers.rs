@@ -1,4 +1,5 @@
-//! The seller's side of a negotiation. Each offer of a buyer is a task, which makes at most one move.
+//! The seller's side of a negotiation. Each offer of a buyer is a task, which makes at most one
+//! move.
 
 use serde_json::{Value, json};
 
@@ -62,6 +63,7 @@ pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
     let Some(price) = request_step(&task, Step::new("read the offer"), reading).await? else {
         return Ok(Value::Null);
     };
+
     let mut input = task.input().clone();
     input["price"] = json!(price);
     task.0.extended_input.get_or_init(|| input);
@@ -73,6 +75,7 @@ pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
         }
         amount => Move::Counter(Amount::parse("a counteroffer", &as_text(amount))?),
     };
+
     let choose = |position: &Position| match chosen {
         // An unsigned offer cannot be accepted, so this asks the buyer to sign for the same amount.
         Move::Accept if !position.is_signed => Move::Counter(position.price()),

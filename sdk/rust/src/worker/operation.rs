@@ -51,12 +51,14 @@ impl Operation {
                 key,
             ))
         });
+
         let (earlier, key) = entered.map_err(|error| attempt.fail_with(error))?;
         let operation = Self {
             attempt: attempt.clone(),
             key,
             earlier,
         };
+
         // Branches that start together must know of each other before one of them writes or ends.
         tokio::task::yield_now().await;
         Ok(operation)
@@ -80,7 +82,8 @@ impl Operation {
         self.attempt.state.lock().replay.value(&self.key)
     }
 
-    /// Has `write` change records, and returns once they are stored with a `step` part. It returns their keys.
+    /// Has `write` change records, and returns once they are stored with a `step` part. It returns
+    /// their keys.
     pub async fn commit(&self, write: impl FnOnce(&mut State) -> Vec<String>) -> Result {
         let Self { attempt, key, .. } = self;
         let mut write = Some(write);
@@ -96,6 +99,7 @@ impl Operation {
                 // The branch that blocks this one may have to end an operation first.
                 state.replay.set_order(key, None);
             }
+
             state.wake_next();
             number
         };
@@ -133,7 +137,8 @@ impl Operation {
         self.commit(write).await
     }
 
-    /// For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it.
+    /// For an operation that an earlier attempt or task has finished: writes its output if this
+    /// stream lacks it.
     pub async fn replay_output(&self) -> Result {
         let attempt = &self.attempt;
         if let Some(name) = self
@@ -148,6 +153,7 @@ impl Operation {
                 attempt.id()
             ));
         }
+
         if attempt.change(|state| state.replay.restore_output(&self.key))? {
             self.commit_own(None, |_| {}).await
         } else {
@@ -198,6 +204,7 @@ impl Operation {
         if outcome.is_err() && !self.is_finished() {
             self.await_other_branches().await;
         }
+
         let may_leave =
             || attempt.until_woken(key, |state| state.replay.may_leave(key).then_some(()));
         if may_leave().now_or_never().is_none() {
@@ -208,7 +215,8 @@ impl Operation {
         outcome
     }
 
-    /// `try_join!` drops them at the first error, and the next try would repeat their running steps.
+    /// `try_join!` drops them at the first error, and the next try would repeat their running
+    /// steps.
     async fn await_other_branches(&self) {
         let Self { attempt, key, .. } = self;
         let has_order = attempt.change(|state| {
@@ -218,6 +226,7 @@ impl Operation {
             state.wake_next();
             has_order
         });
+
         let are_done = attempt.until(
             |State {
                  replay, failing, ..
@@ -238,6 +247,7 @@ impl Operation {
                     .then_some(())
             },
         );
+
         let _late = timeout(OTHER_BRANCHES_WITHIN, are_done).await;
         if has_order {
             attempt.state.lock().replay.end(key, key);

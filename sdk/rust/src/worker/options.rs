@@ -42,8 +42,8 @@ impl HandlerOptions {
 
     /// The version of the handler.
     ///
-    /// A task is pinned to this version when it records its first step. After that, a worker can continue the task
-    /// only if it has the same version or lists that version in `continues`.
+    /// A task is pinned to this version when it records its first step. After that, a worker can
+    /// continue the task only if it has the same version or lists that version in `continues`.
     pub fn version(self, version: u32) -> Self {
         Self {
             version: Some(version),
@@ -59,8 +59,8 @@ impl HandlerOptions {
         }
     }
 
-    /// Sets the time limit for each attempt. An attempt that takes longer is dropped, fails with the code
-    /// `TimedOut`, and counts as a failed try.
+    /// Sets the time limit for each attempt. An attempt that takes longer is dropped, fails with
+    /// the code `TimedOut`, and counts as a failed try.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self {
             timeout: Some(timeout),
@@ -70,13 +70,14 @@ impl HandlerOptions {
 
     /// Runs a resumed task or the next turn on the same worker as before.
     ///
-    /// If that worker is connected, the task waits for it for up to 30 seconds. [`Task::moved`](super::Task::moved)
-    /// is true if the task runs on a different worker.
+    /// If that worker is connected, the task waits for it for up to 30 seconds.
+    /// [`Task::moved`](super::Task::moved) is true if the task runs on a different worker.
     pub fn sticky(self) -> Self {
         self.sticky_for(Duration::from_secs(30))
     }
 
-    /// Like [`Self::sticky`], but with a custom wait of up to one hour. A wait of zero disables sticky routing.
+    /// Like [`Self::sticky`], but with a custom wait of up to one hour. A wait of zero disables
+    /// sticky routing.
     pub fn sticky_for(self, wait: Duration) -> Self {
         Self {
             sticky: Some(wait).filter(|wait| wait.as_millis() > 0),
@@ -84,8 +85,8 @@ impl HandlerOptions {
         }
     }
 
-    /// Sets the JSON Schema of the input, such as `schemars::schema_for!(Order)`. Protocol endpoints and the
-    /// console show this schema.
+    /// Sets the JSON Schema of the input, such as `schemars::schema_for!(Order)`. Protocol
+    /// endpoints and the console show this schema.
     pub fn input_schema(self, schema: impl Into<Value>) -> Self {
         Self {
             input_schema: schema.into(),
@@ -93,8 +94,8 @@ impl HandlerOptions {
         }
     }
 
-    /// Sets the price of each task, such as `"4"`. The handler accepts a task only if it has this amount in escrow
-    /// or has a negotiated agreement.
+    /// Sets the price of each task, such as `"4"`. The handler accepts a task only if it has this
+    /// amount in escrow or has a negotiated agreement.
     pub fn price(self, amount: &str) -> Self {
         Self {
             price: Some(amount.to_owned()),
@@ -102,8 +103,8 @@ impl HandlerOptions {
         }
     }
 
-    /// Sets the lowest price to agree to. The worker negotiates automatically, starting from its price. This option
-    /// requires a [signing key](super::Worker::signing_key).
+    /// Sets the lowest price to agree to. The worker negotiates automatically, starting from its
+    /// price. This option requires a [signing key](super::Worker::signing_key).
     pub fn floor(self, amount: &str) -> Self {
         Self {
             floor: Some(amount.to_owned()),
@@ -119,7 +120,8 @@ impl HandlerOptions {
         }
     }
 
-    /// The handler takes a [`RawClaim`](super::RawClaim), so it cannot continue a task that has step records.
+    /// The handler takes a [`RawClaim`](super::RawClaim), so it cannot continue a task that has
+    /// step records.
     #[doc(hidden)]
     pub fn raw(self) -> Self {
         Self {

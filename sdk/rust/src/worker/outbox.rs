@@ -1,4 +1,5 @@
-//! The unsent chunks and records of one attempt. Only one request is in flight, so that sending it again cannot reorder them.
+//! The unsent chunks and records of one attempt. Only one request is in flight, so that sending it
+//! again cannot reorder them.
 
 use std::collections::VecDeque;
 
@@ -41,6 +42,7 @@ impl From<Value> for Part {
             .as_object_mut()
             .filter(|_| is_extended)
             .and_then(|fields| fields.remove(name));
+
         Self {
             fields,
             text: text.filter(|text| !text.is_null()).as_ref().map(as_text),
@@ -154,6 +156,7 @@ impl Outbox {
                 }));
             }
         }
+
         if let Some(Unsent::Part(last)) = self.unsent.back_mut()
             && last.join(&part)
         {
@@ -162,7 +165,8 @@ impl Outbox {
         self.unsent.push_back(Unsent::Part(part));
     }
 
-    /// Returns the commit's number. It takes over an unsent one of its kind, so that parallel branches share a request.
+    /// Returns the commit's number. It takes over an unsent one of its kind, so that parallel
+    /// branches share a request.
     pub fn add_commit(&mut self, is_step: bool, records: Vec<Value>, logs: Vec<Value>) -> u64 {
         let last = self
             .unsent
@@ -179,6 +183,7 @@ impl Outbox {
                 ..Commit::default()
             },
         };
+
         commit.bytes += records
             .iter()
             .chain(&logs)
@@ -226,13 +231,16 @@ impl Outbox {
                 if let Some(total) = charged {
                     fields["charged"] = json!(total);
                 }
+
                 if !is_step {
                     return Some(("renew", fields));
                 }
+
                 fields["part"] = json!({ "type": "step" });
                 fields
             }
         };
+
         self.sent_chunks += 1;
         chunk["idempotency_key"] = self.sent_chunks.to_string().into();
         Some(("stream_chunk", chunk))

@@ -1,4 +1,5 @@
-//! What the waiting operations hear of: answers, and the creations and ends of children. It does no I/O.
+//! What the waiting operations hear of: answers, and the creations and ends of children. It does no
+//! I/O.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -103,6 +104,7 @@ pub fn child_outcome(child: &Value) -> (String, Value) {
         "output_omitted",
         "error",
     ];
+
     (
         format!("child:{}", text(&child["id"])),
         json!(HashMap::from(fields.map(|name| (name, &child[name])))),

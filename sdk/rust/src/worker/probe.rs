@@ -1,4 +1,5 @@
-//! Answers HTTP health probes. It runs on the worker's own thread, so it also answers while the handlers' runtime is blocked.
+//! Answers HTTP health probes. It runs on the worker's own thread, so it also answers while the
+//! handlers' runtime is blocked.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -42,6 +43,7 @@ pub async fn listen(port: u16) -> Result<TcpListener> {
         None if cfg!(windows) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
         None => TcpListener::bind(&everywhere[..]).await,
     };
+
     bound.map_err(|error| {
         invalid(format!(
             "The health probe cannot listen on port {port} ({error}): set MUSTER_PROBE_PORT to a free port."
@@ -53,6 +55,7 @@ pub async fn serve(listener: Option<TcpListener>, check: Check<'_>) -> ! {
     let Some(listener) = listener else {
         std::future::pending().await
     };
+
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -78,6 +81,7 @@ async fn answer(stream: TcpStream, check: Check<'_>) {
         *response.status_mut() = status;
         ready(Ok::<_, Infallible>(response))
     });
+
     let connection = http1::Builder::new()
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);

@@ -1,4 +1,5 @@
-//! The state that all handlers of one worker share: its name, its health, and the handlers that are still unwinding.
+//! The state that all handlers of one worker share: its name, its health, and the handlers that are
+//! still unwinding.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +48,7 @@ impl Process {
             if timeout(BLOCKED_AFTER, &mut check).await.is_ok() {
                 continue;
             }
+
             self.is_blocked.send_replace(true);
             (self.log)(
                 "The Tokio runtime is blocked, so this worker takes no new tasks. Move blocking calls into task.run_blocking().",
@@ -63,6 +65,7 @@ impl Process {
         if attempt.running.is_empty() {
             return;
         }
+
         self.unwinding.lock().push(attempt.clone());
         if timeout(UNWIND_WITHIN, attempt.running.wait())
             .await
@@ -74,12 +77,14 @@ impl Process {
                  task.is_cancelled() regularly in long-running code."
             ));
         }
+
         self.unwinding
             .lock()
             .retain(|other| !Arc::ptr_eq(other, attempt));
     }
 
-    /// Waits for the unwinding handlers that may use the same resources as this attempt, and so could undo its work.
+    /// Waits for the unwinding handlers that may use the same resources as this attempt, and so
+    /// could undo its work.
     pub async fn await_predecessors(&self, next: &Attempt) {
         let precedes = |earlier: &&Arc<Attempt>| {
             earlier.id() == next.id()
@@ -95,6 +100,7 @@ impl Process {
             .filter(precedes)
             .cloned()
             .collect();
+
         for earlier in predecessors {
             earlier.running.wait().await;
         }

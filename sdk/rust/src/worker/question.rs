@@ -43,8 +43,8 @@ impl<T: DeserializeOwned> Question<T> {
         }
     }
 
-    /// The id that clients use to answer the question. By default, the id is derived from the content of the
-    /// question.
+    /// The id that clients use to answer the question. By default, the id is derived from the
+    /// content of the question.
     pub fn id(self, id: &str) -> Self {
         Self {
             id: Some(id.to_owned()).filter(|id| !id.is_empty()),
@@ -57,8 +57,8 @@ impl<T: DeserializeOwned> Question<T> {
         self.with("to", respondent.into())
     }
 
-    /// Sets the id of the tool call that the question refers to. If you do not set an id, an approval writes a tool
-    /// call part to represent the request.
+    /// Sets the id of the tool call that the question refers to. If you do not set an id, an
+    /// approval writes a tool call part to represent the request.
     pub fn call(self, id: &str) -> Self {
         self.with("call", id.into())
     }
@@ -68,8 +68,8 @@ impl<T: DeserializeOwned> Question<T> {
         self.with("schema", schema)
     }
 
-    /// Sets the answer to use when the question expires. Without a default answer, the task fails when the question
-    /// expires.
+    /// Sets the answer to use when the question expires. Without a default answer, the task fails
+    /// when the question expires.
     pub fn default(self, answer: impl Into<Value>) -> Self {
         self.with("default", answer.into())
     }
@@ -101,6 +101,7 @@ impl<T: DeserializeOwned> Question<T> {
             self.id.as_deref().unwrap_or(label),
             Some(asked.clone()),
         );
+
         let operation = Operation::begin(&self.attempt, identity).await?;
         let about = |what: &str| format!("the question '{name}' {what}");
         if operation.read(|record| record.digest != Some(asked)) == Some(true) {
@@ -110,11 +111,13 @@ impl<T: DeserializeOwned> Question<T> {
             ));
             return Err(self.attempt.fail_with(error));
         }
+
         if operation.is_finished() {
             operation.replay_output().await?;
         } else {
             self.ask(&operation, &name).await?;
         }
+
         let answer = operation.value();
         let answer = operation.end(answer).await?;
         if let Some(error) = answer.get("error") {
@@ -123,6 +126,7 @@ impl<T: DeserializeOwned> Question<T> {
                 as_text(error)
             ))));
         }
+
         // A replay builds this text again, so rewording it could make a parked task diverge.
         T::deserialize(&answer["value"])
             .map_err(|error| Error::fatal(about(&format!("got an unfit answer: {error}"))))
@@ -141,6 +145,7 @@ impl<T: DeserializeOwned> Question<T> {
         } else {
             String::new()
         };
+
         let call = format!("approval_{}{suffix}", digest(json!([attempt.id(), key])));
         let arguments = json!({ "prompt": self.fields["prompt"] });
         let part = writes_call
@@ -148,6 +153,7 @@ impl<T: DeserializeOwned> Question<T> {
         if writes_call {
             self.fields["call"] = json!(call);
         }
+
         if *earlier == Some(Status::Waiting) {
             attempt
                 .state
@@ -162,6 +168,7 @@ impl<T: DeserializeOwned> Question<T> {
                 .commit_wait(part, |record| record.question = Some(id))
                 .await?;
         }
+
         let id = operation
             .read(|record| record.question.clone())
             .flatten()
@@ -172,6 +179,7 @@ impl<T: DeserializeOwned> Question<T> {
         } else {
             json!({ "type": "tool_result", "call": call, "denied": true })
         };
+
         let status = if answer.get("error").is_some() {
             Status::Caught
         } else {
@@ -194,6 +202,7 @@ impl<T: DeserializeOwned> Question<T> {
             ..
         } = &mut *self.attempt.state.lock();
         let number = last_suffixes.entry(name.clone()).or_default();
+
         loop {
             *number += 1;
             let id = if *number == 1 {
@@ -212,9 +221,11 @@ impl<T: DeserializeOwned> Question<T> {
         let name = format!("question:{id}");
         if let Some(expiry) = ms_of(&attempt.task["expired_questions"][&id]) {
             order(attempt, &operation.key, Next::Timer(expiry)).await?;
-            // No other branch has won before the expiry. The server fails a task that is parked with such a question.
+            // No other branch has won before the expiry. The server fails a task that is parked
+            // with such a question.
             return Err(attempt.park_for(1));
         }
+
         let listener = Listener::new(attempt, &operation.key);
         let is_open = items(&attempt.task["questions"])
             .iter()
@@ -225,6 +236,7 @@ impl<T: DeserializeOwned> Question<T> {
             .lock()
             .outcomes
             .listen(name.clone(), &listener.key);
+
         if !is_open && !is_answered {
             let mut question = self.fields.clone();
             question["id"] = json!(id);
@@ -238,15 +250,18 @@ impl<T: DeserializeOwned> Question<T> {
                 .await
             {
                 Ok(()) => {}
-                // The library's ids are well-formed, so the server refuses one only once its question is answered.
+                // The library's ids are well-formed, so the server refuses one only once its
+                // question is answered.
                 Err(error) if error.details()["field"] == "questions[0].id" => {
-                    // The server finds the answer through the record, which a checkpoint's question does not have yet.
+                    // The server finds the answer through the record, which a checkpoint's question
+                    // does not have yet.
                     operation.save().await?;
                     attempt.refresh().await?;
                 }
                 Err(error) => return Err(error.into_fatal()),
             }
         }
+
         let answer = operation
             .wait(
                 Wait::Question(id),

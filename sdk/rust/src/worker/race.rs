@@ -1,4 +1,5 @@
-//! Waits for the first of several branches. Each is a step, so the winner is the one that has a finished record.
+//! Waits for the first of several branches. Each is a step, so the winner is the one that has a
+//! finished record.
 
 use std::sync::Arc;
 
@@ -20,8 +21,9 @@ type Branch<'a, T> = (String, BoxFuture<'a, Result<T>>);
 
 /// Runs several branches concurrently.
 ///
-/// Await the race to get the name and result of the first branch to finish. If that branch fails, you get its
-/// error. The losing branches are dropped, and their questions, child tasks and sleeps are cancelled.
+/// Await the race to get the name and result of the first branch to finish. If that branch fails,
+/// you get its error. The losing branches are dropped, and their questions, child tasks and sleeps
+/// are cancelled.
 #[must_use = "no branch runs until this is awaited"]
 pub struct Race<'a, T> {
     attempt: Arc<Attempt>,
@@ -38,8 +40,8 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         }
     }
 
-    /// Distinguishes races that have the same branch names. Set an id if those races can start in a different order
-    /// in each run.
+    /// Distinguishes races that have the same branch names. Set an id if those races can start in a
+    /// different order in each run.
     pub fn id(self, id: &str) -> Self {
         Self {
             id: Some(id.to_owned()),
@@ -72,12 +74,14 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
                 "task.race() needs at least one branch, and each branch must have a unique name",
             ));
         }
+
         let name = format!("race:{}", id.as_ref().unwrap_or(&label));
         let recognition = if id.is_some() {
             Recognition::Place
         } else {
             Recognition::Step
         };
+
         let identity = Identity {
             recognition,
             ..Identity::new(Kind::Race, name, &label, Some(UNKNOWN_ARGUMENTS.into()))
@@ -86,6 +90,7 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         if race.earlier.is_none() {
             hold_if_draining(&race).await?;
         }
+
         let outcome = first_of(&race, branches).await;
         record_end(&race, &outcome).await?;
         let (name, value) = race.end(outcome).await?;
@@ -107,6 +112,7 @@ async fn first_of<T: Serialize>(
             .get(&format!("{}/branch:{name}#1", race.key))
             .is_some_and(|record| record.status.is_finished())
     };
+
     if let Some(winner) = branches.iter().position(has_won) {
         branches = vec![branches.swap_remove(winner)];
     } else if race.earlier == Some(Status::Completed) {
@@ -118,6 +124,7 @@ async fn first_of<T: Serialize>(
         );
         return Err(attempt.fail_with(Error::diverged(message)));
     }
+
     let (names, works): (Vec<_>, Vec<_>) = branches.into_iter().unzip();
     let begin = |name| {
         Operation::begin_in(
@@ -132,6 +139,7 @@ async fn first_of<T: Serialize>(
         let outcome = replayed(&winner).await;
         return Ok((names[0].clone(), winner.end(outcome).await?));
     }
+
     let running = operations.iter().zip(works).map(|(branch, work)| {
         let work = attempt.run_in(&branch.key, work);
         Box::pin(async move {
@@ -141,6 +149,7 @@ async fn first_of<T: Serialize>(
     });
     let (outcome, place, losers) = select_all(running).await;
     drop(losers);
+
     let winner = operations.swap_remove(place);
     drop(operations);
     let outcome = match outcome.and_then(|value| to_json(&winner, &names[place], value)) {
@@ -167,10 +176,12 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
         }
         return Ok(());
     }
+
     attempt.state.lock().withdraw_losers(key);
     if attempt.state.lock().replay.records.has_pending() {
         race.save().await?;
     }
+
     match outcome {
         Ok((name, _)) => {
             race.commit_end(None, |record| record.complete(name.as_str().into()))
@@ -182,6 +193,7 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
             .replay
             .record_failure(key, error, false),
     }
+
     Ok(())
 }
 

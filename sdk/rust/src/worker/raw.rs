@@ -1,4 +1,5 @@
-//! A claim without replay, for `muster connect`, which continues from the task's history and passes JSON on unparsed.
+//! A claim without replay, for `muster connect`, which continues from the task's history and passes
+//! JSON on unparsed.
 
 use std::sync::Arc;
 
@@ -42,8 +43,8 @@ impl RawClaim {
         self.0.api.get(&task_path(self.0.id(), "")).await
     }
 
-    /// The last is the task's own, with the parts that earlier attempts have finished. Stored files are `data:` URLs
-    /// within the budget of a history, and texts with their notes beyond it.
+    /// The last is the task's own, with the parts that earlier attempts have finished. Stored files
+    /// are `data:` URLs within the budget of a history, and texts with their notes beyond it.
     pub async fn turns<T: DeserializeOwned>(&self) -> Result<Vec<T>> {
         self.last_turns(None).await
     }

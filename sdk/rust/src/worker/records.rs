@@ -1,4 +1,5 @@
-//! A task's step records: those that came with the claim, and those that are still to be sent. It does no I/O.
+//! A task's step records: those that came with the claim, and those that are still to be sent. It
+//! does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -12,7 +13,8 @@ use crate::error::{Error, Result};
 pub const ROOT: &str = "";
 /// Begins the key of the call that names a started child. No operation reaches it.
 pub const STARTED: &str = "/started:";
-/// Every record that this library creates names this language, because a retry may keep any subset of the records.
+/// Every record that this library creates names this language, because a retry may keep any subset
+/// of the records.
 pub const LANGUAGE: &str = "Rust";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +77,8 @@ pub struct RecordState {
     /// The end of a sleep, a backoff or the wait for an event.
     #[serde(skip_serializing_if = "is_default")]
     pub until: u64,
-    /// In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends.
+    /// In a race: the time on its branch's clock at which the operation ended, or at which its
+    /// backoff ends.
     #[serde(skip_serializing_if = "is_default")]
     pub at: Option<u64>,
     /// The tries that count against a step's own retries, and whether those are used up.
@@ -108,7 +111,8 @@ pub struct RecordState {
     /// The pull of a `map` that has yielded the child.
     #[serde(skip_serializing_if = "is_default")]
     pub pull: u32,
-    /// For a streamed call: the child's seq up to which its output is final here, and that of its latest known restart.
+    /// For a streamed call: the child's seq up to which its output is final here, and that of its
+    /// latest known restart.
     #[serde(skip_serializing_if = "is_default")]
     pub relayed: u64,
     #[serde(skip_serializing_if = "is_default")]
@@ -226,7 +230,8 @@ pub struct Records {
     /// By a scope's key, the operation before which the stream has all of that scope's output.
     pub marks: HashMap<String, String>,
     pub last_order: u32,
-    /// The keys of an older library's records. They never get a language, so that every replay recognises them.
+    /// The keys of an older library's records. They never get a language, so that every replay
+    /// recognises them.
     pub older_keys: HashSet<String>,
     all: Vec<Record>,
     /// These hold places in `all`.
@@ -250,16 +255,19 @@ impl Records {
             .filter_map(|record| record.marks.as_ref())
             .collect();
         written.sort_by_key(|marks| marks.at);
+
         for (scope, mark) in written.into_iter().flat_map(|marks| &marks.scopes) {
             match mark {
                 Some(mark) => records.marks.insert(scope.clone(), mark.clone()),
                 None => records.marks.remove(scope),
             };
         }
+
         let keys: HashMap<_, _> = stored
             .iter()
             .map(|record| (Some(record.number), record.key.clone()))
             .collect();
+
         for record in stored {
             if record.state.language.is_none() {
                 records.older_keys.insert(record.key.clone());
@@ -269,6 +277,7 @@ impl Records {
             let parent = keys.get(&record.parent).map_or(ROOT, String::as_str);
             records.add(record, parent);
         }
+
         records
     }
 
@@ -336,6 +345,7 @@ impl Records {
                 parent,
             )
         });
+
         self.revision += 1;
         self.pending.insert(place);
         self.all[place].revision = self.revision;
@@ -368,6 +378,7 @@ impl Records {
                 .or_default()
                 .push(place);
         }
+
         self.by_key.insert(record.key.clone(), place);
         self.last_number = self.last_number.max(record.number);
         self.all.push(record);

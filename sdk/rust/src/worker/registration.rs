@@ -1,4 +1,5 @@
-//! Declares a worker's handlers and their terms to the server, and adds the behaviour that those terms imply.
+//! Declares a worker's handlers and their terms to the server, and adds the behaviour that those
+//! terms imply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,7 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
             "The duration passed to sticky_for() in the handler '{name}' must be at most an hour."
         )));
     }
+
     let parse = |what, amount: &Option<String>| {
         amount
             .as_ref()
@@ -54,6 +56,7 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
              handler must also set a `price` that is at least as high as `floor`"
         )));
     }
+
     let handler: Handler = match price {
         _ if answers_offers(entry) => {
             Arc::new(move |task| Box::pin(offers::decide(task, own.clone())))
@@ -64,6 +67,7 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
         Some(price) => Arc::new(move |task| Box::pin(run_if_paid(task, price, own.clone()))),
         None => own,
     };
+
     let mut entries = vec![(name.clone(), options, handler)];
     if let Some((price, floor)) = price.zip(floor) {
         entries.push((
@@ -75,6 +79,7 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
             Arc::new(move |task| Box::pin(offers::bargain(task, name.clone(), price, floor))),
         ));
     }
+
     Ok(entries)
 }
 
@@ -87,6 +92,7 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
             .filter(|_| view["escrow"] == "held")
             .unwrap_or("0"),
     )?;
+
     // A raised price does not apply to work that has begun.
     let has_begun = task
         .0
@@ -97,6 +103,7 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
         .inside(ROOT)
         .next()
         .is_some();
+
     let keeps_its_price = has_begun && view["escrow"] == "held";
     if !keeps_its_price
         && held < price
@@ -109,6 +116,7 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
              with a price of {price}, or negotiate a deal"
         )));
     }
+
     handler(task).await
 }
 
@@ -123,12 +131,16 @@ fn changes_of(entries: &[Entry]) -> Value {
                 json!({ "price": options.price, "handoffs": options.handoffs }),
             );
         }
+
         if options.is_trigger {
             continue;
         }
+
         capabilities.push(name);
         schemas.insert(name.clone(), options.input_schema.clone());
-        // Null removes what an earlier version of the worker declared. A relay has no options for terms, and leaves them alone.
+
+        // Null removes what an earlier version of the worker declared. A relay has no options for
+        // terms, and leaves them alone.
         if !options.is_raw {
             handlers.entry(name).or_insert(Value::Null);
             handlers
@@ -136,6 +148,7 @@ fn changes_of(entries: &[Entry]) -> Value {
                 .or_insert(Value::Null);
         }
     }
+
     json!({ "add_capabilities": capabilities, "input_schemas": schemas, "handlers": handlers })
 }
 
@@ -146,8 +159,10 @@ pub async fn register(api: &Api, entries: &[Entry], seed: Option<String>) -> Res
             "A worker needs at least one handler, and each handler needs at least one slot.",
         ));
     }
+
     let mut signing = None;
-    // The key is checked first, or a worker that cannot start would invite offers that nobody answers.
+    // The key is checked first, or a worker that cannot start would invite offers that nobody
+    // answers.
     if entries.iter().any(answers_offers) {
         let agent = api.get("/api/v1/agents/me").await?;
         signing
@@ -155,6 +170,7 @@ pub async fn register(api: &Api, entries: &[Entry], seed: Option<String>) -> Res
             .signer(api)
             .await?;
     }
+
     let changes = changes_of(entries);
     let agent = api
         .request(Method::PUT, "/api/v1/agents/me", &changes)
@@ -170,5 +186,6 @@ pub async fn register(api: &Api, entries: &[Entry], seed: Option<String>) -> Res
         );
         return Err(Error::coded("server_too_old", message));
     }
+
     Ok(signing.unwrap_or_else(|| OwnAgent::new(text(&agent["id"]), seed)))
 }

@@ -1,4 +1,5 @@
-//! Decides what an operation gets in a replay, and which output is sent, held or dropped. It does no I/O.
+//! Decides what an operation gets in a replay, and which output is sent, held or dropped. It does
+//! no I/O.
 //!
 //! Take this handler, whose worker is lost after "Done":
 //!
@@ -9,12 +10,14 @@
 //! attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
 //! ```
 //!
-//! The handler and its operations are a tree of *scopes*, and each operation's *key* names its record. A `step` part makes
-//! all output before it final, and a new attempt's first chunk takes back the rest: here the first "Done". A scope's *mark*
-//! is the operation at which its final output ends: here `/step:a#1`. Until a replay has entered that, it drops what the
-//! scope writes. Parallel steps hold their output until they end, and end in the same *order* in every attempt.
+//! The handler and its operations are a tree of *scopes*, and each operation's *key* names its
+//! record. A `step` part makes all output before it final, and a new attempt's first chunk takes
+//! back the rest: here the first "Done". A scope's *mark* is the operation at which its final
+//! output ends: here `/step:a#1`. Until a replay has entered that, it drops what the scope writes.
+//! Parallel steps hold their output until they end, and end in the same *order* in every attempt.
 //!
-//! This file has the operations' beginnings and ends, [`output`] what they write, and [`recording`] their records.
+//! This file has the operations' beginnings and ends, [`output`] what they write, and [`recording`]
+//! their records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -72,6 +75,7 @@ impl Replay {
             attempt.saturating_sub(1).max(1),
             now(),
         );
+
         Self {
             root: Scope {
                 path: vec![ROOT.into()],
@@ -102,7 +106,8 @@ impl Replay {
         (self.clock)() + self.behind_ms
     }
 
-    /// The handler's own for an operation that has ended, since work that a step has begun may outlive the step.
+    /// The handler's own for an operation that has ended, since work that a step has begun may
+    /// outlive the step.
     pub fn scope(&self, key: &str) -> &Scope {
         self.operations.get(key).unwrap_or(&self.root)
     }
@@ -139,6 +144,7 @@ impl Replay {
             )?,
             Recognition::Place => namesakes.key_by_place(),
         };
+
         let now = self.now();
         self.contenders
             .join(parent, identity.kind, &key, &self.records, now);
@@ -147,6 +153,7 @@ impl Replay {
         let parent = self.scope_mut(parent);
         parent.is_replaying &= !is_mark;
         parent.open += 1;
+
         let scope = Scope {
             identity,
             path: parent.path.iter().chain([&key]).cloned().collect(),
@@ -215,7 +222,8 @@ impl Replay {
             .extend(order.map(|order| (order, key.to_owned())));
     }
 
-    /// Operations end in the same order in every attempt, so that those after them begin in the same order.
+    /// Operations end in the same order in every attempt, so that those after them begin in the
+    /// same order.
     pub fn next_to_leave(&self) -> Option<&str> {
         self.ending.first().map(|(_, key)| key.as_str())
     }
@@ -229,6 +237,7 @@ impl Replay {
         let Some(scope) = self.operations.remove(key) else {
             return;
         };
+
         self.working.remove(key);
         self.failures.note_end(key);
         if self.contenders.get(key).is_some() {
@@ -236,19 +245,23 @@ impl Replay {
         } else if let Some(stored) = scope.stored_end {
             self.contenders.note_outside_end(stored, self.now());
         }
+
         let parent_key = scope.parent().to_owned();
         if let Some(order) = scope.order {
             self.ending.remove(&(order, key.to_owned()));
         }
+
         if parent_key != ROOT && !self.is_open(&parent_key) {
             return;
         }
+
         let parent = self.scope_mut(&parent_key);
         parent.open = parent.open.saturating_sub(1);
         parent.last_order = scope.order.unwrap_or(parent.last_order);
         if let Some(namesakes) = parent.namesakes.get_mut(&scope.identity.name) {
             namesakes.end();
         }
+
         if parent_key != ROOT {
             extend(&mut parent.final_parts, scope.final_parts);
             extend(&mut parent.unfinished, scope.unfinished);
@@ -258,7 +271,8 @@ impl Replay {
         }
     }
 
-    /// Prepares a failed step for its next try. Returns whether the stream has output of the failed one.
+    /// Prepares a failed step for its next try. Returns whether the stream has output of the failed
+    /// one.
     pub fn restart(&mut self, key: &str, error: &Error) -> bool {
         let has_unfinished = !self.scope(key).unfinished.is_empty();
         self.prepare_retry(error, key);
@@ -281,7 +295,8 @@ impl Replay {
             .prepare_retry(&mut self.records, cause, outer, is_replaying)
     }
 
-    /// Flags the records directly inside a scope that the replay has not reached, and returns their names.
+    /// Flags the records directly inside a scope that the replay has not reached, and returns their
+    /// names.
     pub fn leave_behind(&mut self, key: &str) -> Vec<String> {
         let counts = |record: &&Record| {
             record.kind != Kind::Message
@@ -293,12 +308,14 @@ impl Replay {
             .filter(counts)
             .filter(|record| !record.key.starts_with(STARTED))
             .filter(|record| !record.left_behind && !self.reached.contains(&record.key));
+
         let left: BTreeMap<_, _> = left
             .map(|record| (record.key.clone(), record.name.clone()))
             .collect();
         for key in left.keys() {
             self.records.change(key).left_behind = true;
         }
+
         left.into_iter()
             .map(|(key, name)| if name.is_empty() { key } else { name })
             .collect()
@@ -341,6 +358,7 @@ impl Replay {
         else {
             return Ok(());
         };
+
         let advice = "move code whose result can change between runs into a step";
         Err(Error::diverged(format!(
             "the replay did not reach {mark}, which an earlier attempt reached. The handler must follow \
@@ -376,6 +394,7 @@ impl Replay {
         else {
             return;
         };
+
         let Record { status, kind, .. } = *record;
         let goes_on = status.is_finished()
             || status == Status::Waiting
@@ -386,6 +405,7 @@ impl Replay {
         if status != Status::Pending {
             scope.began = record.began;
         }
+
         scope
             .idempotency_key
             .clone_from(&record.state.idempotency_key);
@@ -397,6 +417,7 @@ impl Replay {
                 .chain(record.question.iter().filter(|_| !goes_on))
                 .cloned(),
         );
+
         scope.failures = if status.is_open() {
             record.state.failures
         } else {

@@ -1,4 +1,5 @@
-//! Holds an operation in a race back until no other branch can have come first. [`super::contenders`] has the rules.
+//! Holds an operation in a race back until no other branch can have come first.
+//! [`super::contenders`] has the rules.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use super::state::State;
 use super::stopping::StopReason;
 use crate::error::Result;
 
-/// A handler may keep a future without polling it. After this long, such a future no longer holds anything back.
+/// A handler may keep a future without polling it. After this long, such a future no longer holds
+/// anything back.
 pub const UNPOLLED_MS_MAX: u64 = 10_000;
 
 /// What an operation is about to do.
@@ -44,6 +46,7 @@ pub async fn order(attempt: &Attempt, key: &str, next: Next) -> Result {
     let Some(end) = begin_hold(&mut attempt.state.lock(), key, next) else {
         return Ok(());
     };
+
     attempt.change(|_| ());
     attempt
         .unless_ended(Box::pin(hold(attempt, key, end, next)))
@@ -76,8 +79,10 @@ fn begin_hold(State { replay, .. }: &mut State, key: &str, next: Next) -> Option
             scope.stored_end =
                 (scope.is_restored && scope.identity.kind != Kind::Step).then_some(stored);
         }
+
         return None;
     };
+
     let end = match next {
         Next::Outcome { stored, number } => contender.position_of(stored.unwrap_or(now), number),
         Next::Timer(until) => contender.position_of(until, 0),
@@ -103,7 +108,8 @@ async fn hold(attempt: &Attempt, key: &str, end: Position, next: Next) -> Result
                 let _elapsed =
                     timeout(Duration::from_millis(ms.min(UNPOLLED_MS_MAX)), changed).await;
             }
-            // A request before every step would cost too much, and only the end of a wait or a branch decides the race.
+            // A request before every step would cost too much, and only the end of a wait or a
+            // branch decides the race.
             None if next == Next::Step
                 || stale_rivals(&mut attempt.state.lock(), key, known_until).is_empty() =>
             {
@@ -128,12 +134,14 @@ fn delay(state: &mut State, key: &str, next: Next, skips_unpolled: bool) -> Opti
         .rivals(key)
         .into_iter()
         .find_map(|(key, rival)| {
-            // The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
+            // The rival cannot begin its wait until a step outside the race has stopped writing,
+            // which may take long.
             let is_blocked =
                 next == Next::Step && rival.end.is_none() && state.blocked.contains(key);
             let has_news = has_news(state, key);
             let is_unpolled =
                 rival.end.is_none() && (has_news == Some(true) || rival.kind == Kind::Message);
+
             // Such records may have ended long ago.
             let is_unreached = |record: &Record| {
                 record.kind != Kind::Message
@@ -145,6 +153,7 @@ fn delay(state: &mut State, key: &str, next: Next, skips_unpolled: bool) -> Opti
             (ms > 0 && !is_blocked && !(is_unpolled && skips_unpolled))
                 .then(|| (key.to_owned(), Delay { ms, is_unpolled }))
         })?;
+
     if delay.is_unpolled {
         // Its timer is late if the machine was suspended.
         state.wake(&rival);
@@ -167,6 +176,7 @@ fn has_news(
     if let Some(listener) = outcomes.message_listeners.get(key) {
         return listener.seen_news.map(|seen| seen != outcomes.message_news);
     }
+
     let wait = replay.scope(key).wait.as_ref()?;
     let has_mail = |listener: &str| {
         outcomes
@@ -174,6 +184,7 @@ fn has_news(
             .get(listener)
             .is_some_and(|inbox| inbox.created.len() + inbox.ended.len() > 0)
     };
+
     let is_due = wait.until().is_some_and(|until| until <= replay.now());
     Some(match wait {
         Wait::Question(_) => has_mail(key),
@@ -189,7 +200,8 @@ fn has_news(
     })
 }
 
-/// The waiting rivals that the server has not been asked about since this time. A listener for messages has no `Wait`.
+/// The waiting rivals that the server has not been asked about since this time. A listener for
+/// messages has no `Wait`.
 fn stale_rivals(state: &mut State, key: &str, known_until: u64) -> Vec<(String, Option<Wait>)> {
     let rivals = state.replay.contenders.rivals(key).into_iter();
     let stale = rivals
@@ -199,7 +211,8 @@ fn stale_rivals(state: &mut State, key: &str, known_until: u64) -> Vec<(String, 
         .collect()
 }
 
-/// Asks the server about the rivals' waits, because an announcement may be lost or still on its way.
+/// Asks the server about the rivals' waits, because an announcement may be lost or still on its
+/// way.
 async fn check(attempt: &Attempt, key: &str, known_until: u64) -> Result {
     // Operations that end together share one request.
     let _only_one = attempt.checking.lock().await;
@@ -216,6 +229,7 @@ async fn check(attempt: &Attempt, key: &str, known_until: u64) -> Result {
         ));
         attempt.stop(StopReason::Lost);
     }
+
     attempt.change(|state| {
         for (rival, wait) in stale {
             match wait {

@@ -20,7 +20,8 @@ pub enum Wait {
         name: String,
         until: Option<u64>,
     },
-    /// `needs_new_attempt`: the stream has output of a failed try, or the function cannot be called again.
+    /// `needs_new_attempt`: the stream has output of a failed try, or the function cannot be called
+    /// again.
     Backoff {
         until: u64,
         needs_new_attempt: bool,
@@ -89,7 +90,8 @@ pub struct Scope {
 
     pub is_replaying: bool,
     pub has_dropped: bool,
-    /// Its output: what a `step` part has made final, what was sent since, and what waits for the scope's end.
+    /// Its output: what a `step` part has made final, what was sent since, and what waits for the
+    /// scope's end.
     pub final_parts: Vec<Part>,
     pub unfinished: Vec<Part>,
     pub held: Vec<Part>,

@@ -26,7 +26,8 @@ const SLOTS_MAX: usize = 100;
 const RELEASE_WITHIN: Duration = Duration::from_secs(3);
 
 impl Worker {
-    /// Claims, timeouts, probes and signals have a thread of their own, so that they still work when a handler blocks.
+    /// Claims, timeouts, probes and signals have a thread of their own, so that they still work
+    /// when a handler blocks.
     pub(super) fn start(
         mut self,
         drain: CancellationToken,
@@ -43,6 +44,7 @@ impl Worker {
             handlers: TaskTracker::new(),
             unwinding: Mutex::default(),
         });
+
         let (sender, ended) = oneshot::channel();
         std::thread::Builder::new()
             .name("muster-worker".into())
@@ -80,6 +82,7 @@ impl Worker {
                     .is_some_and(|all| all.iter().all(|one| *one.channel.is_ready.borrow())),
             is_live: !*process.is_blocked.borrow(),
         };
+
         let serving = async {
             let registering = process
                 .drain
@@ -90,6 +93,7 @@ impl Worker {
             self.consume(process, consumers.get_or_init(|| registered))
                 .await
         };
+
         tokio::select! {
             served = serving => served,
             never = probe::serve(listener, &health) => never,
@@ -107,6 +111,7 @@ impl Worker {
         let agent = register(&self.api, &entries, self.signing_key.clone()).await;
         let agent = Arc::new(agent.map_err(with_advice)?);
         let mut consumers = Vec::new();
+
         for (capability, options, handler) in &entries {
             for first in (0..options.slots).step_by(SLOTS_MAX) {
                 let slots = SLOTS_MAX.min(options.slots - first);
@@ -123,6 +128,7 @@ impl Worker {
                 }));
             }
         }
+
         Ok(consumers)
     }
 
@@ -135,11 +141,13 @@ impl Worker {
             process.drain.cancelled().await;
             self.drain(consumers).await
         };
+
         let ended = tokio::select! {
             refused = try_join_all(consumers.iter().map(Consumer::run)) => refused.map(drop),
             refused = try_join_all(consumers.iter().map(|consumer| consumer.follow_health())) => refused.map(drop),
             drained = until_drained => drained,
         };
+
         // Handlers are still running if the server has refused the worker.
         process.drain.cancel();
         consumers.iter().for_each(|consumer| consumer.release_all());
@@ -159,6 +167,7 @@ impl Worker {
         {
             return drained.map(drop);
         }
+
         consumers.iter().for_each(|consumer| consumer.release_all());
         timeout(RELEASE_WITHIN, drained)
             .await
@@ -172,6 +181,7 @@ impl Worker {
             .iter()
             .map(|(capability, ..)| capability.as_str())
             .collect();
+
         (self.log)(&format!(
             "Serving {} for {}",
             capabilities.join(", "),

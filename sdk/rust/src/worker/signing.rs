@@ -1,4 +1,5 @@
-//! Signs an agent's offers and acceptances. The statements are built here, so that a server cannot choose what is signed.
+//! Signs an agent's offers and acceptances. The statements are built here, so that a server cannot
+//! choose what is signed.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
@@ -15,7 +16,8 @@ use crate::settings;
 
 const KEY_NAME: &str = "MUSTER_SIGNING_KEY";
 
-/// A worker's agent. Its key is read and registered at the first use, because most workers never sign.
+/// A worker's agent. Its key is read and registered at the first use, because most workers never
+/// sign.
 pub struct OwnAgent {
     pub id: String,
     seed: Option<String>,
@@ -47,6 +49,7 @@ impl OwnAgent {
                  run `muster init` to create a key."
             )));
         };
+
         let key = SigningKey::from_bytes(&seed);
         let public = key.verifying_key().to_bytes();
         match api.get("/api/v1/agents/me").await?["public_key"].as_str() {
@@ -63,6 +66,7 @@ impl OwnAgent {
                 )));
             }
         }
+
         Ok(Box::new(Signer {
             agent: self.id.clone(),
             key,
@@ -155,6 +159,7 @@ mod tests {
                     .unwrap(),
                 "D1JHq3veIFl3jHCOEu9fNHbVL8gf9vlMlYmZgdGAPTLv5t7TodMu7T/lSwcJpb4pu0bsL7ilNmcYOwxZ07rkDg=="
             );
+
             assert_eq!(
                 signer
                     .accept(SESSION, Amount(90_250_000), latest, &terms)

@@ -1,7 +1,9 @@
-//! Creates the children of `Task::start`, and continues them in a retry, although the code that started them does not run.
+//! Creates the children of `Task::start`, and continues them in a retry, although the code that
+//! started them does not run.
 //!
-//! Each has two records. Its step holds the request, and a retry keeps or drops that with the steps around it. A waiting call
-//! directly in the handler names the child. A retry reopens that one, and through it the server finds the child to continue.
+//! Each has two records. Its step holds the request, and a retry keeps or drops that with the steps
+//! around it. A waiting call directly in the handler names the child. A retry reopens that one, and
+//! through it the server finds the child to continue.
 
 use serde_json::{Value, json};
 
@@ -39,11 +41,13 @@ fn recorded_child(attempt: &Attempt, request: &Value) -> Option<String> {
         .filter(|_| call.status == Status::Waiting)
 }
 
-/// Creates or continues the child, unless this task has it. The request's key makes this safe to repeat.
+/// Creates or continues the child, unless this task has it. The request's key makes this safe to
+/// repeat.
 pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> {
     if let Some(child) = recorded_child(attempt, request) {
         return Ok(child);
     }
+
     let body =
         json!({ "children": [{ "task": request, "record": call_number(attempt, request) }] });
     let child = loop {
@@ -58,6 +62,7 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
         };
         Box::pin(pause_for_budget(attempt, wait_ms)).await?;
     };
+
     let target = request["capability"]
         .as_str()
         .unwrap_or_else(|| text(&request["provider_agent_id"]));
@@ -74,7 +79,8 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
     Ok(child)
 }
 
-/// For a step that does not run again. A refusal fails the task, since the handler would take it for that step's error.
+/// For a step that does not run again. A refusal fails the task, since the handler would take it
+/// for that step's error.
 pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
     for request in requests_to_continue(attempt, key)? {
         if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {
@@ -87,6 +93,7 @@ pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
             return Err(attempt.fail_with(Error::fatal(message)));
         }
     }
+
     Ok(())
 }
 
@@ -99,6 +106,7 @@ fn requests_to_continue(attempt: &Attempt, key: &str) -> Result<Vec<Value>> {
     } else {
         key
     };
+
     let mut requests = Vec::new();
     if let Some(outer) = state.replay.records.get(outer) {
         add_requests(&state.replay.records, outer, &mut requests)?;
@@ -110,6 +118,7 @@ fn add_requests(records: &Records, outer: &Record, requests: &mut Vec<Value>) ->
     if outer.status == Status::Completed && stem_of(&outer.key).ends_with(ID_SUFFIX) {
         requests.push(outer.value()?["request"].take());
     }
+
     for inner in records.inside(&outer.key) {
         // What the last try of a step did not reach is no part of its result.
         let is_of_earlier_try = inner.kind == Kind::Step
@@ -119,5 +128,6 @@ fn add_requests(records: &Records, outer: &Record, requests: &mut Vec<Value>) ->
             add_requests(records, inner, requests)?;
         }
     }
+
     Ok(())
 }

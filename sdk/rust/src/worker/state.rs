@@ -1,4 +1,5 @@
-//! What an attempt's handler, sender and consumer share under one lock, and which operation is woken when.
+//! What an attempt's handler, sender and consumer share under one lock, and which operation is
+//! woken when.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::task::Waker;
@@ -45,10 +46,12 @@ pub struct State {
     pub sleep_ms: Option<u64>,
     /// Grows whenever an operation begins, waits, goes on or ends.
     pub progress: u64,
-    /// What begins within so many polls of the handler follows from an operation, and so does in a replay too.
+    /// What begins within so many polls of the handler follows from an operation, and so does in a
+    /// replay too.
     pub anchored_polls: u8,
     pub wakers: HashMap<String, Waker>,
-    /// The operations that wait for their commit to be stored, in that order, and those that may not commit yet.
+    /// The operations that wait for their commit to be stored, in that order, and those that may
+    /// not commit yet.
     pub committing: VecDeque<(u64, String)>,
     pub blocked: HashSet<String>,
     /// Those whose error waits for the steps of other branches.
@@ -95,6 +98,7 @@ impl State {
                 .flat_map(|record| record.state.former_ids.iter().chain(&record.question))
                 .cloned(),
         );
+
         self.message_ids
             .extend(all.iter().filter_map(|record| record.state.message.clone()));
         let inherited = all
@@ -219,6 +223,7 @@ impl State {
             }
             Ok(Record::deserialize(record.take())?)
         };
+
         page["records"]
             .as_array_mut()
             .into_iter()
@@ -232,6 +237,7 @@ impl State {
         if self.outcomes.is_known(&name) {
             return false;
         }
+
         self.outcomes
             .times
             .extend(ms_of(at).map(|ms| (name.clone(), ms)));

@@ -65,8 +65,8 @@ impl Step {
         }
     }
 
-    /// Distinguishes steps that have the same name. Set an id if those steps can start in a different order in each
-    /// run.
+    /// Distinguishes steps that have the same name. Set an id if those steps can start in a
+    /// different order in each run.
     pub fn id(self, id: impl Display) -> Self {
         Self {
             id: Some(id.to_string()),
@@ -74,7 +74,8 @@ impl Step {
         }
     }
 
-    /// The previous name of a renamed step. A replay reuses a result that was recorded under that name.
+    /// The previous name of a renamed step. A replay reuses a result that was recorded under that
+    /// name.
     pub fn formerly(self, name: &str) -> Self {
         Self {
             formerly: Some(name.to_owned()),
@@ -82,8 +83,8 @@ impl Step {
         }
     }
 
-    /// Sets the number of times to retry the step before its error is passed to the handler. If the handler returns
-    /// that error, the task fails and is listed as a dead letter.
+    /// Sets the number of times to retry the step before its error is passed to the handler. If the
+    /// handler returns that error, the task fails and is listed as a dead letter.
     pub fn retries(self, retries: u32) -> Self {
         Self {
             retries: Some(retries),
@@ -91,13 +92,14 @@ impl Step {
         }
     }
 
-    /// The delay before the first retry. The delay doubles with each retry, up to ten minutes. The default is one
-    /// second.
+    /// The delay before the first retry. The delay doubles with each retry, up to ten minutes. The
+    /// default is one second.
     pub fn backoff(self, backoff: Duration) -> Self {
         Self { backoff, ..self }
     }
 
-    /// Sets the time limit for each try. A try that takes longer is dropped and fails with the code `TimedOut`.
+    /// Sets the time limit for each try. A try that takes longer is dropped and fails with the code
+    /// `TimedOut`.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self {
             timeout: Some(timeout),
@@ -112,7 +114,8 @@ impl Step {
         }
     }
 
-    /// For a step of the library whose digest covers all its arguments, so that it may begin in any order.
+    /// For a step of the library whose digest covers all its arguments, so that it may begin in any
+    /// order.
     pub(super) fn with_arguments(self, digest: String) -> Self {
         Self {
             recognition: Recognition::Arguments,
@@ -128,7 +131,8 @@ impl Step {
         }
     }
 
-    /// For a step of the library that only delivers finished work, and therefore begins even if a budget is spent.
+    /// For a step of the library that only delivers finished work, and therefore begins even if a
+    /// budget is spent.
     pub(super) fn exempt_from_budget(self) -> Self {
         Self {
             is_exempt_from_budget: true,
@@ -136,7 +140,8 @@ impl Step {
         }
     }
 
-    /// Unlike the library's own steps, such a step passes through middleware, and a draining worker does not start it.
+    /// Unlike the library's own steps, such a step passes through middleware, and a draining worker
+    /// does not start it.
     pub(super) fn with_user_code(self) -> Self {
         Self {
             runs_user_code: true,
@@ -151,6 +156,7 @@ impl Step {
             .as_ref()
             .map(|id| format!("@{id}"))
             .unwrap_or_default();
+
         let name_of = |name: &String| format!("step:{name}{suffix}");
         Identity {
             former_name: self.formerly.as_ref().map(name_of),
@@ -178,7 +184,8 @@ impl Step {
         (has_tries || error.is_retry_later()).then(|| error.retry_after_ms().unwrap_or(backoff))
     }
 
-    /// `next_try` gives nothing if the function cannot be called again. Then the next try needs a new attempt.
+    /// `next_try` gives nothing if the function cannot be called again. Then the next try needs a
+    /// new attempt.
     pub(super) async fn run<T, F>(
         &self,
         attempt: &Arc<Attempt>,
@@ -193,29 +200,35 @@ impl Step {
             if operation.is_finished() {
                 return replayed(&operation).await;
             }
+
             let mut until = operation
                 .read(|record| record.state.until)
                 .filter(|_| operation.earlier == Some(Status::Waiting));
             if until.is_some() {
                 make_time_again(&operation).await?;
             }
+
             let mut needs_new_attempt = false;
             loop {
                 back_off(&operation, until, needs_new_attempt).await?;
                 if !self.is_exempt_from_budget {
                     check_budget(attempt, &operation.key).await?;
                 }
+
                 order(attempt, &operation.key, Next::Step).await?;
                 if self.runs_user_code {
                     hold_if_draining(&operation).await?;
                 }
+
                 let Some(work) = next_try() else {
                     needs_new_attempt = true;
                     continue;
                 };
+
                 match self.try_once(&operation, work).await {
                     Ok(value) => {
-                        // A function that returns early because it was stopped has only a partial result.
+                        // A function that returns early because it was stopped has only a partial
+                        // result.
                         attempt.check_running()?;
                         return complete(&operation, value).await;
                     }
@@ -247,6 +260,7 @@ impl Step {
         } else {
             work.right_future()
         };
+
         AssertUnwindSafe(work)
             .catch_unwind()
             .await
@@ -277,6 +291,7 @@ impl Step {
             );
             return Err(error);
         };
+
         let until = attempt.now_ms().saturating_add(delay_ms);
         let needs_new_attempt = attempt.change(|state| {
             let needs_new_attempt = state.replay.restart(key, &error);
@@ -286,12 +301,14 @@ impl Step {
                 .contenders
                 .get(key)
                 .map(|contender| contender.position(until).time);
+
             let record = state.replay.record(key, Status::Waiting);
             record.state.at = at;
             record.error = error.described(None);
             record.state.until = until;
             needs_new_attempt
         });
+
         operation.save().await?;
         make_time(attempt, delay_ms).await?;
         Ok((Some(until), needs_new_attempt))
@@ -310,6 +327,7 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
                 contender.backoff = Some(Backoff { at, until, since });
             }
         });
+
         wait_until(
             operation,
             Wait::Backoff {
@@ -318,6 +336,7 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
             },
         )
         .await?;
+
         order(&operation.attempt, &operation.key, Next::Timer(at)).await?;
         let state = &mut *operation.attempt.state.lock();
         let scope = state.replay.scope_mut(&operation.key);
@@ -325,6 +344,7 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
         scope.is_recorded = false;
         scope.reports = Reports::default();
     }
+
     Ok(())
 }
 
@@ -334,6 +354,7 @@ pub(super) async fn replayed(operation: &Operation) -> Result<Value> {
     if operation.earlier == Some(Status::Completed) {
         return operation.value();
     }
+
     let error = serde_json::from_str(
         &operation
             .read(|record| record.state.thrown.clone())
@@ -382,6 +403,7 @@ pub(super) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
             "task.idempotency_key() can only be called inside a step",
         ));
     }
+
     let key = attempt.change(|state| {
         let key = state
             .replay

@@ -44,7 +44,8 @@ impl StopReason {
         }
     }
 
-    /// A refused request can overtake the revocation. Returns `None` if the error does not mean that the claim is over.
+    /// A refused request can overtake the revocation. Returns `None` if the error does not mean
+    /// that the claim is over.
     pub(super) fn of_refusal(error: &Error) -> Option<Self> {
         match (error.code()?, error.details()["status"].as_str()) {
             ("task_not_active", Some("cancelled")) => Some(Self::Cancelled),
@@ -93,16 +94,18 @@ fn block_until_cancelled(token: &CancellationToken, timeout: Duration) {
 }
 
 impl Task {
-    /// Returns the reason why the handler is being stopped. The reason is set before the handler's future is
-    /// dropped, so a `Drop` guard can read it.
+    /// Returns the reason why the handler is being stopped. The reason is set before the handler's
+    /// future is dropped, so a `Drop` guard can read it.
     ///
-    /// The reason is `None` while the handler runs, and stays `None` if the handler returns or fails.
+    /// The reason is `None` while the handler runs, and stays `None` if the handler returns or
+    /// fails.
     #[must_use]
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.0.stop_reason()
     }
 
-    /// Blocks this thread until [`Self::is_cancelled`] is true or the timeout has passed, and returns the stop reason.
+    /// Blocks this thread until [`Self::is_cancelled`] is true or the timeout has passed, and
+    /// returns the stop reason.
     ///
     /// Call it in [`Self::run_blocking`] or on a thread of your own, never in async code.
     pub fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
@@ -115,9 +118,9 @@ impl Task {
 
     /// Runs blocking code on another thread, as part of the current step.
     ///
-    /// The function should return when [`Self::is_cancelled`] becomes true. This also happens if the step times out
-    /// or loses a race. When the task is stopped, the worker waits up to five seconds for the function to return.
-    /// The task occupies its slot during that time.
+    /// The function should return when [`Self::is_cancelled`] becomes true. This also happens if
+    /// the step times out or loses a race. When the task is stopped, the worker waits up to five
+    /// seconds for the function to return. The task occupies its slot during that time.
     ///
     /// ```no_run
     /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
@@ -165,6 +168,7 @@ mod tests {
             reason("task_not_active", "cancelled"),
             Some(StopReason::Cancelled)
         );
+
         assert_eq!(
             reason("task_not_active", "failed"),
             Some(StopReason::Deadline)

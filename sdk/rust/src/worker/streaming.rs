@@ -1,7 +1,8 @@
 //! Writes a child's output into its parent's stream, exactly once.
 //!
-//! Output becomes final in the parent only where it is final in the child, and the call's record says how far that is.
-//! A new attempt of the parent takes back the rest, and reads the child's stream again.
+//! Output becomes final in the parent only where it is final in the child, and the call's record
+//! says how far that is. A new attempt of the parent takes back the rest, and reads the child's
+//! stream again.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use crate::client::items;
 use crate::error::Result;
 use crate::sse::Event;
 
-/// After such a silence, the parent asks whether its child is running. A child that is not may need the parent's slot.
+/// After such a silence, the parent asks whether its child is running. A child that is not may need
+/// the parent's slot.
 const FIRST_SILENCE: Duration = Duration::from_secs(1);
 const SILENCE: Duration = Duration::from_secs(5);
 /// How long a deadlocked parent leaves its slot to its child.
@@ -38,7 +40,8 @@ struct Relay<'a> {
     has_outcome: bool,
 }
 
-/// Returns when the call's scope has all of the child's output, and the listener has the child's end.
+/// Returns when the call's scope has all of the child's output, and the listener has the child's
+/// end.
 pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> Result {
     let attempt = &operation.attempt;
     // A record that a retry has inherited describes another stream.
@@ -61,10 +64,13 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
         is_running: true,
         has_outcome: false,
     };
+
     let Err(error) = relay.run().await else {
         return Ok(());
     };
-    // The attempt always ends, because a handler that caught the error would go on with a gap in its output.
+
+    // The attempt always ends, because a handler that caught the error would go on with a gap in
+    // its output.
     let is_final = attempt.check_running().is_ok() && !error.is_retryable();
     let error = if is_final {
         attempt.fail_with(error)
@@ -76,7 +82,8 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
 }
 
 impl Drop for Relay<'_> {
-    /// The handler may drop the call, as a timeout does. Its next commit would then make parts final without a record.
+    /// The handler may drop the call, as a timeout does. Its next commit would then make parts
+    /// final without a record.
     fn drop(&mut self) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
@@ -104,7 +111,9 @@ impl Relay<'_> {
             Some((events.next().await, events))
         })
         .boxed();
-        // The call counts as a wait even while it keeps the slot, so that its rivals in a race can win.
+
+        // The call counts as a wait even while it keeps the slot, so that its rivals in a race can
+        // win.
         attempt
             .change(|state| state.replay.scope_mut(key).wait = Some(Wait::Children(key.clone())));
         while !(self.parts.has_ended && self.has_outcome) {
@@ -115,6 +124,7 @@ impl Relay<'_> {
                 }
                 watched = self.watch_child(), if !self.has_outcome => watched?,
             }
+
             attempt.check_running()?;
             if let Some(restart) = self.parts.restart {
                 attempt.change(|state| {
@@ -125,9 +135,11 @@ impl Relay<'_> {
                 });
                 return Err(attempt.park_for(0));
             }
+
             if !self.is_running && self.is_deadlocked() {
                 return Err(attempt.park_for(YIELD_MS));
             }
+
             self.write().await?;
             self.keep_slot(
                 self.has_outcome
@@ -135,6 +147,7 @@ impl Relay<'_> {
                     || (self.is_running && self.sends_at_once()),
             );
         }
+
         Ok(())
     }
 
@@ -160,9 +173,12 @@ impl Relay<'_> {
             self.has_outcome = true;
             return ended;
         }
+
         let child = attempt.api.get(&task_path(self.child, "")).await?;
         self.silence = SILENCE;
-        // A child with a named provider stays in progress while it waits, possibly for a rule that counts this task.
+
+        // A child with a named provider stays in progress while it waits, possibly for a rule that
+        // counts this task.
         self.is_running =
             child["status"] == "in_progress" && items(&child["waiting_for"]).is_empty();
         if has_ended(&child) {
@@ -172,7 +188,8 @@ impl Relay<'_> {
         Ok(())
     }
 
-    /// Whether another branch waits for this call's output to become final, while the child waits for this task's slot.
+    /// Whether another branch waits for this call's output to become final, while the child waits
+    /// for this task's slot.
     fn is_deadlocked(&self) -> bool {
         let state = self.operation.attempt.state.lock();
         let has_unfinished = !state
@@ -204,7 +221,8 @@ impl Relay<'_> {
         });
     }
 
-    /// Beside parallel branches, parts stay in the buffer until the stream ends, so that a restart can still drop them.
+    /// Beside parallel branches, parts stay in the buffer until the stream ends, so that a restart
+    /// can still drop them.
     async fn write(&mut self) -> Result {
         let Operation { attempt, key, .. } = self.operation;
         while (self.parts.has_ended || self.sends_at_once())
@@ -231,6 +249,7 @@ impl Relay<'_> {
                 }
             }
         }
+
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Accompanies a handler: sends its output, renews its claim, and completes, fails, parks or releases its task.
+//! Accompanies a handler: sends its output, renews its claim, and completes, fails, parks or
+//! releases its task.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +31,8 @@ const SHORT_HOLD_MS: u64 = 20;
 const ROOM_POLL_MS: u64 = 5_000;
 /// Well within the shortest `quiet_ms` that a task may have.
 const RENEW_AFTER: Duration = Duration::from_secs(3);
-/// A task that is parked for a blocked child polls less often with each attempt, or it would take the slot back at once.
+/// A task that is parked for a blocked child polls less often with each attempt, or it would take
+/// the slot back at once.
 const YIELD_MS_PER_ATTEMPT: u64 = 1_000;
 const YIELD_MS_MAX: u64 = 30_000;
 const DELAY_MS_MAX: u64 = 30 * 86_400_000;
@@ -58,6 +60,7 @@ impl Supervisor<'_> {
             never = watch_children(attempt, self.consumer) => never,
             never = self.refresh_outcomes() => never,
         };
+
         // The handler is still running only if the server has refused a chunk.
         attempt.stop(StopReason::Lost);
         match async { self.report(ended?).await }.await {
@@ -66,7 +69,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns once the handler is over, and its output and records are stored. A failure comes with its step's key.
+    /// Returns once the handler is over, and its output and records are stored. A failure comes
+    /// with its step's key.
     async fn outcome(
         &self,
         handler: oneshot::Receiver<Result<Value>>,
@@ -76,7 +80,8 @@ impl Supervisor<'_> {
             biased;
             () = attempt.ended.cancelled() => Ok(Outcome::Stopped),
             returned = handler => Ok(match returned {
-                // The handler's thread may have stopped the attempt since the branch above was polled.
+                // The handler's thread may have stopped the attempt since the branch above was
+                // polled.
                 _ if attempt.ended.is_cancelled() => Outcome::Stopped,
                 Ok(returned) => Outcome::Returned(returned),
                 Err(_) => Outcome::Returned(Err(Error::new("the handler did not finish, because its Tokio runtime has shut down"))),
@@ -85,6 +90,7 @@ impl Supervisor<'_> {
             outcome = self.lasting_waits() => outcome,
             error = self.time_out() => Ok(Outcome::Returned(Err(error))),
         };
+
         attempt.ended.cancel();
         let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
         let mut failed = Vec::new();
@@ -98,11 +104,13 @@ impl Supervisor<'_> {
             }
             _ => {}
         }
+
         attempt.flush().await;
         Ok((outcome?, failed.into_iter().next()))
     }
 
-    /// The library cannot tell a refund from a notification, after which handlers rely on another try.
+    /// The library cannot tell a refund from a notification, after which handlers rely on another
+    /// try.
     fn warn_of_rollback(&self, failed: Option<&str>) {
         let name = {
             let records = &self.attempt.state.lock().replay.records;
@@ -112,11 +120,13 @@ impl Supervisor<'_> {
             {
                 return;
             }
+
             let Some(step) = records.all().iter().rfind(|record| record.cleanup) else {
                 return;
             };
             step.name.clone()
         };
+
         (self.attempt.log)(&format!(
             "task {}: the step '{name}' ran after a failure. If it undid earlier steps, return Error::fatal \
              after it, because another try does not repeat those steps.",
@@ -128,11 +138,13 @@ impl Supervisor<'_> {
         let Some(limit) = self.consumer.options.timeout else {
             return std::future::pending().await;
         };
+
         self.attempt.begun.cancelled().await;
         sleep(limit).await;
         let error = Error::timed_out(format!("the handler took longer than {limit:?}"));
         let replay = &mut self.attempt.state.lock().replay;
         self.attempt.stop(StopReason::TimedOut);
+
         for key in replay.running_steps() {
             replay.record_failure(&key, &error, false);
         }
@@ -156,7 +168,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns when the handler has done nothing but wait for so long that its task is to be parked.
+    /// Returns when the handler has done nothing but wait for so long that its task is to be
+    /// parked.
     async fn lasting_waits(&self) -> Result<Outcome> {
         let attempt = self.attempt;
         let idle = |state: &mut State| is_idle(state).then_some(state.progress);
@@ -166,6 +179,7 @@ impl Supervisor<'_> {
                 () = attempt.until(|state| (idle(state) != Some(progress)).then_some(())) => continue,
                 () = self.hold() => {}
             }
+
             // Under the lock, so that the handler's thread begins no step after this look.
             let mut state = attempt.state.lock();
             if idle(&mut state) == Some(progress) {
@@ -191,6 +205,7 @@ impl Supervisor<'_> {
         if must_yield(&self.attempt.state.lock()) {
             return;
         }
+
         sleep(Duration::from_millis(SHORT_HOLD_MS)).await;
         let (waits, records, blocks_child, polls) = self.attempt.change(|state| {
             (
@@ -213,9 +228,11 @@ impl Supervisor<'_> {
         {
             return;
         }
+
         if polls {
             std::future::pending::<()>().await;
         }
+
         let is_in_vain = self
             .attempt
             .state
@@ -226,6 +243,7 @@ impl Supervisor<'_> {
             || waits
                 .iter()
                 .all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
+
         for hold in (0..HOLDS_MAX.min(records / RECORDS_PER_HOLD + 1))
             .take_while(|_| !is_in_vain && !self.consumer.needs_slot())
         {
@@ -242,7 +260,8 @@ impl Supervisor<'_> {
             self.attempt
                 .until(|state| std::mem::take(&mut state.outcomes.needs_refresh).then_some(()))
                 .await;
-            // After a failure the task is parked in the end, and its next claim brings the outcomes.
+            // After a failure the task is parked in the end, and its next claim brings the
+            // outcomes.
             let _failure = self.attempt.refresh().await;
         }
     }
@@ -261,6 +280,7 @@ impl Supervisor<'_> {
                 replay.save_progress();
                 replay.outbox.take()
             });
+
             let (action, fields) = next.unwrap_or_else(|| ("renew", json!({})));
             let step = fields["records"]
                 .as_array()
@@ -312,6 +332,7 @@ impl Supervisor<'_> {
                 )
                 .await?;
         }
+
         turn_states::send(attempt).await?;
         attempt.send("complete", json!({ "output": output })).await
     }
@@ -323,6 +344,7 @@ impl Supervisor<'_> {
             attempt.id(),
             attempt.number
         ));
+
         let step = failed.and_then(|key| {
             attempt
                 .state
@@ -341,10 +363,12 @@ impl Supervisor<'_> {
     }
 }
 
-/// Whether the handler does nothing but wait. Listening for messages counts only if that blocks a child.
+/// Whether the handler does nothing but wait. Listening for messages counts only if that blocks a
+/// child.
 fn is_idle(state: &State) -> bool {
     let listeners = || state.outcomes.message_listeners.values();
     let replay = &state.replay;
+
     // A step's function may be working beside its listener, and parking would repeat that work.
     let listens = |key: &String| {
         replay.scope(key).identity.kind != Kind::Step
@@ -354,6 +378,7 @@ fn is_idle(state: &State) -> bool {
     let waits = replay.is_waiting()
         || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
         || (state.blocks_child() && replay.working.iter().all(listens));
+
     // Parking the task while a listener reads the messages could leave one unread.
     let reads = listeners().any(|listener| {
         listener.seen_news.is_none() && state.replay.now() < listener.reads_since + UNPOLLED_MS_MAX
@@ -374,6 +399,7 @@ fn release_of(state: &State, attempt: u64) -> Value {
             Wait::Sleep(_) | Wait::Backoff { .. } | Wait::Handover => {}
         }
     }
+
     let tasks = state.awaited_children();
     let budget_ms = state.children.budget_wait_ms();
     let awaits_room =
@@ -384,6 +410,7 @@ fn release_of(state: &State, attempt: u64) -> Value {
     } else {
         0
     };
+
     let timers = timers_ms(state)
         .into_iter()
         .map(|ms| if ms > HOLD_MS { ms } else { ms.max(yield_ms) });
@@ -412,12 +439,14 @@ fn refusal_of(error: Error, step: Option<Value>) -> Error {
     let (Some(code), Some(Value::String(step))) = (error.code(), step) else {
         return error;
     };
+
     let hint = if code == "payload_too_large" {
         " The setting `limits.step_result_bytes_max` sets the maximum size of a step result. Store \
          large data as a file."
     } else {
         ""
     };
+
     Error::coded(
         code,
         format!("step '{step}' cannot be stored: {error}{hint}"),

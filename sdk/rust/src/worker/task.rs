@@ -25,13 +25,14 @@ use crate::client::{History, HistoryFiles, Submission, Target, text};
 use crate::error::{Error, Result};
 use crate::task_type::decode;
 
-/// The value that a handler receives. It contains the task's input, and has methods to write output, ask questions
-/// and wait.
+/// The value that a handler receives. It contains the task's input, and has methods to write
+/// output, ask questions and wait.
 ///
-/// After a long wait or a worker crash, Muster runs the handler again from the beginning. This is called a replay.
-/// Code outside [`Task::step`] can therefore run more than once.
+/// After a long wait or a worker crash, Muster runs the handler again from the beginning. This is
+/// called a replay. Code outside [`Task::step`] can therefore run more than once.
 ///
-/// The handler's future is dropped when the task is cancelled or parked. [`Task::stop_reason`] returns the reason.
+/// The handler's future is dropped when the task is cancelled or parked. [`Task::stop_reason`]
+/// returns the reason.
 #[derive(Clone)]
 pub struct Task(pub(super) Arc<Attempt>);
 
@@ -60,15 +61,15 @@ impl Task {
         &self.input()["options"]
     }
 
-    /// The number of the current attempt, starting at 1. The number also increases when the task resumes after
-    /// being parked.
+    /// The number of the current attempt, starting at 1. The number also increases when the task
+    /// resumes after being parked.
     #[must_use]
     pub fn attempt(&self) -> u64 {
         self.0.number
     }
 
-    /// Returns whether the previous attempt or turn ran on a worker with a different [name](super::Worker::name).
-    /// In that case, local files may be missing.
+    /// Returns whether the previous attempt or turn ran on a worker with a different
+    /// [name](super::Worker::name). In that case, local files may be missing.
     #[must_use]
     pub fn moved(&self) -> bool {
         self.0.has_moved
@@ -80,8 +81,8 @@ impl Task {
         self.0.task["external_client"].as_str()
     }
 
-    /// The claims in the end user's token. The end user cannot forge these values, so you can use them for
-    /// authorization.
+    /// The claims in the end user's token. The end user cannot forge these values, so you can use
+    /// them for authorization.
     #[must_use]
     pub fn claims(&self) -> &Value {
         &self.0.task["claims"]
@@ -93,7 +94,8 @@ impl Task {
         &self.0.task["metadata"]
     }
 
-    /// Returns the value of a tag. Tags come from the client, the parent task or the end user's token.
+    /// Returns the value of a tag. Tags come from the client, the parent task or the end user's
+    /// token.
     #[must_use]
     pub fn tag(&self, name: &str) -> Option<&str> {
         self.0.task["tags"][name].as_str()
@@ -107,8 +109,8 @@ impl Task {
 
     /// Returns whether this run of the handler has been stopped.
     ///
-    /// Check it regularly in blocking code, which cannot be interrupted. Inside [`Self::run_blocking`], it is also
-    /// true after the step times out or loses a race.
+    /// Check it regularly in blocking code, which cannot be interrupted. Inside
+    /// [`Self::run_blocking`], it is also true after the step times out or loses a race.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.0.check_running().is_err()
@@ -124,7 +126,8 @@ impl Task {
         }
     }
 
-    /// Appends a structured part to the task's output stream, such as `{"type": "reasoning", "text": "..."}`.
+    /// Appends a structured part to the task's output stream, such as
+    /// `{"type": "reasoning", "text": "..."}`.
     pub async fn part(&self, part: Value) -> Result {
         if matches!(text(&part["type"]), "" | "step") {
             return Err(Error::fatal(
@@ -145,14 +148,15 @@ impl Task {
         self.history_with(HistoryFiles::Content, turn, None).await
     }
 
-    /// Like [`Self::history`], but limits the number of earlier turns. System messages are always included.
+    /// Like [`Self::history`], but limits the number of earlier turns. System messages are always
+    /// included.
     pub async fn history_last(&self, turns: u32) -> Result<History> {
         self.history_with(HistoryFiles::Content, None, Some(turns))
             .await
     }
 
-    /// Like [`Self::history`], but lets you choose how stored files are included. `after` and `last` work as in
-    /// [`Self::history_after`] and [`Self::history_last`].
+    /// Like [`Self::history`], but lets you choose how stored files are included. `after` and
+    /// `last` work as in [`Self::history_after`] and [`Self::history_last`].
     pub async fn history_with(
         &self,
         files: HistoryFiles,
@@ -188,7 +192,8 @@ impl Task {
         )
     }
 
-    /// Saves a JSON value that later turns can read with `state`. The value is stored only if this turn completes.
+    /// Saves a JSON value that later turns can read with `state`. The value is stored only if this
+    /// turn completes.
     pub fn keep(&self, state: impl Serialize) -> Result {
         self.keep_named("", state)
     }
@@ -206,8 +211,8 @@ impl Task {
 
     /// Runs a function as a durable step, and records its result.
     ///
-    /// A replay returns the recorded result instead of calling the function again. Tokio tasks that the function
-    /// spawns are not part of the step.
+    /// A replay returns the recorded result instead of calling the function again. Tokio tasks that
+    /// the function spawns are not part of the step.
     pub async fn step<T, F>(&self, name: &str, function: impl FnOnce() -> F) -> Result<T>
     where
         T: Serialize + DeserializeOwned,
@@ -231,23 +236,24 @@ impl Task {
             .await
     }
 
-    /// Returns an idempotency key for the current step, which you can pass to a payment API, for example.
+    /// Returns an idempotency key for the current step, which you can pass to a payment API, for
+    /// example.
     ///
     /// The key is the same in every attempt and retry. Call this method inside a step.
     pub async fn idempotency_key(&self) -> Result<String> {
         steps::idempotency_key(&self.0).await
     }
 
-    /// Records usage, such as `json!({"tokens": 1840, "cost": "0.012"})`. Call this method inside the step that
-    /// caused the usage.
+    /// Records usage, such as `json!({"tokens": 1840, "cost": "0.012"})`. Call this method inside
+    /// the step that caused the usage.
     pub async fn report(&self, amounts: Value) -> Result {
         meters::report(&self.0, amounts).await
     }
 
     /// Waits until the rules allow the given usage, and then records that usage.
     ///
-    /// Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
-    /// beginning.
+    /// Call this method at the start of a step. A long wait parks the task, and the step then runs
+    /// again from its beginning.
     pub async fn acquire(&self, amounts: Value) -> Result {
         meters::acquire(&self.0, amounts).await
     }
@@ -280,7 +286,8 @@ impl Task {
         }
     }
 
-    /// Runs one child task for each input, and returns each result or error as soon as that child ends.
+    /// Runs one child task for each input, and returns each result or error as soon as that child
+    /// ends.
     pub fn map(&self, target: &str, inputs: impl IntoIterator<Item: Serialize>) -> Map {
         self.map_to(target, inputs)
     }
@@ -306,13 +313,14 @@ impl Task {
         Race::new(self.0.clone())
     }
 
-    /// Pauses the task for the given duration. During a long sleep, the task is parked and does not occupy a
-    /// worker.
+    /// Pauses the task for the given duration. During a long sleep, the task is parked and does not
+    /// occupy a worker.
     pub async fn sleep(&self, duration: Duration) -> Result {
         waits::sleep(&self.0, duration).await
     }
 
-    /// Waits for the next event with this name. Events that arrived before this call are also delivered.
+    /// Waits for the next event with this name. Events that arrived before this call are also
+    /// delivered.
     pub fn receive(&self, name: &str) -> Receive {
         Receive {
             attempt: self.0.clone(),
@@ -321,7 +329,8 @@ impl Task {
         }
     }
 
-    /// Returns a secret callback URL. Each POST request to the URL sends this task an event with the given name.
+    /// Returns a secret callback URL. Each POST request to the URL sends this task an event with
+    /// the given name.
     pub async fn url(&self, name: &str) -> Result<String> {
         Box::pin(events::url(&self.0, name)).await
     }

@@ -47,5 +47,6 @@ pub async fn send(attempt: &Attempt) -> Result {
             .await;
         attempt.ending_if_lost(sent)?;
     }
+
     Ok(())
 }

@@ -20,8 +20,8 @@ pub(super) fn transfers_of(attempt: &Attempt) -> Transfers<'_> {
 }
 
 impl Task {
-    /// The files that are attached to this turn's message. For a task outside a conversation, the list contains all
-    /// files in the input.
+    /// The files that are attached to this turn's message. For a task outside a conversation, the
+    /// list contains all files in the input.
     #[must_use]
     pub fn files(&self) -> Vec<File> {
         let is_turn =
@@ -43,13 +43,14 @@ impl Task {
         transfers_of(&self.0).read_stream(file).await
     }
 
-    /// Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file.
+    /// Downloads a file to `path`. The write is atomic, so a failed download does not leave a
+    /// partial file.
     pub async fn download(&self, file: &File, path: impl AsRef<Path>) -> Result {
         transfers_of(&self.0).download(file, path.as_ref()).await
     }
 
-    /// Uploads a file and attaches it to the answer. The upload is recorded as a step, so a replay returns the file
-    /// that was already uploaded.
+    /// Uploads a file and attaches it to the answer. The upload is recorded as a step, so a replay
+    /// returns the file that was already uploaded.
     pub async fn file(&self, upload: Upload) -> Result<File> {
         Box::pin(self.store(upload, true)).await
     }
@@ -59,8 +60,8 @@ impl Task {
         Box::pin(self.store(upload, false)).await
     }
 
-    /// Returns a signed URL for downloading the file without a key. The URL is valid for one hour. If the file is
-    /// not stored in Muster, its URL is returned unchanged.
+    /// Returns a signed URL for downloading the file without a key. The URL is valid for one hour.
+    /// If the file is not stored in Muster, its URL is returned unchanged.
     pub async fn file_url(&self, file: &File) -> Result<String> {
         self.file_url_for(file, URL_LIFETIME).await
     }
@@ -70,7 +71,8 @@ impl Task {
         transfers_of(&self.0).url(file, expires_in).await
     }
 
-    /// The content does not identify the step, since a replay may make it anew, with another time in it.
+    /// The content does not identify the step, since a replay may make it anew, with another time
+    /// in it.
     async fn store(&self, upload: Upload, is_shown: bool) -> Result<File> {
         let step = Step::new(if is_shown {
             "write a file"

@@ -17,8 +17,8 @@ use crate::error::{Error, Result};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// A builder for a team vote. Await it to get the option with the most votes. The result is `None` if there is a
-/// tie or nobody votes.
+/// A builder for a team vote. Await it to get the option with the most votes. The result is `None`
+/// if there is a tie or nobody votes.
 #[must_use = "no vote is opened until this is awaited"]
 pub struct Vote {
     task: Task,
@@ -29,8 +29,8 @@ pub struct Vote {
 }
 
 impl Task {
-    /// Asks the team with this name or id to vote. The task is parked until all members have voted or the timeout
-    /// expires.
+    /// Asks the team with this name or id to vote. The task is parked until all members have voted
+    /// or the timeout expires.
     pub fn vote(&self, team: &str, question: &str, options: &[&str]) -> Vote {
         let team = team.to_owned();
         let question = question.to_owned();
@@ -68,6 +68,7 @@ impl Vote {
                 }
                 closed => closed?.body,
             };
+
             if result["withdrawn"] != true {
                 let erased = || {
                     Error::fatal(format!(
@@ -81,6 +82,7 @@ impl Vote {
                     .as_str()
                     .map(str::to_owned));
             }
+
             // The vote ended with the task that this one retries.
             step = opening().id(vote);
         }
@@ -113,6 +115,7 @@ async fn team_id(api: &Api, name: &str) -> Result<String> {
     if is_id(name) {
         return Ok(name.to_owned());
     }
+
     let mut teams = api.list("/api/v1/teams?limit=100").await?;
     teams.retain(|team| team["name"] == name);
     match &teams[..] {
@@ -135,6 +138,7 @@ pub(super) async fn cast(task: Task, handler: Handler) -> Result<Value> {
     if option.is_null() {
         return Ok(option);
     }
+
     if !items(task.options()).contains(&option) {
         return Err(Error::fatal(format!(
             "the vote handler returned {option}, which is not one of the options {}. Return an option, \
@@ -142,6 +146,7 @@ pub(super) async fn cast(task: Task, handler: Handler) -> Result<Value> {
             task.options()
         )));
     }
+
     let [team, vote] = ["team_id", "vote_id"].map(|field| text(&task.input()[field]));
     let path = format!("/api/v1/teams/{team}/votes/{vote}/ballot");
     let casting = async {

@@ -42,6 +42,7 @@ pub(super) fn ms_of(time: &Value) -> Option<u64> {
     let [year, month, day, hour, minute, second, ms] = fields[..] else {
         return None;
     };
+
     // A year that begins in March has its leap day last.
     let (year, month) = if month > 2 {
         (year, month - 3)
@@ -60,7 +61,8 @@ pub(super) fn digest(mut value: Value) -> String {
         .collect()
 }
 
-/// Moves a default deadline that a wait comes close to. Returns false if the client's own is in the way.
+/// Moves a default deadline that a wait comes close to. Returns false if the client's own is in the
+/// way.
 pub(super) async fn make_time(attempt: &Attempt, ms: u64) -> Result<bool> {
     if ms <= SHORT_SLEEP_MS {
         return Ok(true);
@@ -80,6 +82,7 @@ pub(super) async fn make_time_again(operation: &Operation) -> Result {
             0
         }
     });
+
     let attempt = &operation.attempt;
     make_time(attempt, until.unwrap_or(0).saturating_sub(attempt.now_ms()))
         .await
@@ -99,6 +102,7 @@ pub(super) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
     if left.is_zero() {
         return Ok(());
     }
+
     let due = attempt.until_woken(key, |_| (until <= attempt.now_ms()).then_some(()));
     operation
         .wait(wait, async {
@@ -118,6 +122,7 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
     if operation.is_finished() {
         return operation.end(Ok(())).await;
     }
+
     if operation.earlier == Some(Status::Waiting) {
         make_time_again(&operation).await?;
     } else {
@@ -129,10 +134,12 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
                 "a sleep of {ms} ms would end after the deadline that the task's caller has set"
             )));
         }
+
         operation
             .commit_wait(None, |record| record.state.until = until)
             .await?;
     }
+
     let until = operation.read(|record| record.state.until).unwrap_or(0);
     wait_until(&operation, Wait::Sleep(until)).await?;
     order(attempt, &operation.key, Next::Timer(until)).await?;
@@ -165,6 +172,7 @@ impl Messages {
             .lock()
             .replay
             .next_key(&scope, "messages".into());
+
         Self {
             attempt,
             scope,
@@ -216,6 +224,7 @@ impl Messages {
         if may_be_new && recorded().is_none() {
             self.record_next(key).await?;
         }
+
         self.attempt.change(|state| state.replay.show_message(key));
         let message = recorded();
         self.taken += u32::from(message.is_some());
@@ -231,6 +240,7 @@ impl Messages {
             if attempt.state.lock().message_ids.contains(id) {
                 continue;
             }
+
             order(
                 attempt,
                 key,
@@ -240,6 +250,7 @@ impl Messages {
                 },
             )
             .await?;
+
             let state = &mut *attempt.state.lock();
             // Another listener may have taken it meanwhile.
             if state.message_ids.insert(id.to_owned()) {
@@ -248,15 +259,18 @@ impl Messages {
                     .take_message(&self.scope, key, id, text(&message["content"]));
                 return Ok(());
             }
+
             if let Some(contender) = state.replay.contenders.get_mut(key) {
                 contender.end = None;
             }
         }
+
         Ok(())
     }
 }
 
-/// Makes the reading of one message known to the supervisor and to a race around it, until it is dropped.
+/// Makes the reading of one message known to the supervisor and to a race around it, until it is
+/// dropped.
 struct Reader {
     attempt: Arc<Attempt>,
     key: String,
@@ -279,6 +293,7 @@ impl Reader {
             .replay
             .contenders
             .join(scope, Kind::Message, &key, &state.replay.records, now);
+
         if listens {
             let listener = MessageListener {
                 scope: scope.clone(),
@@ -290,6 +305,7 @@ impl Reader {
                 .message_listeners
                 .insert(key.clone(), listener);
         }
+
         Self {
             attempt: attempt.clone(),
             key,

@@ -30,6 +30,7 @@ impl Audience {
             readers,
             &Entry::agent(&provider.key, &own_topic),
         ));
+
         let mut fleet = Fleet::of(streams);
         fleet.settle(Duration::from_millis(300));
         Self {

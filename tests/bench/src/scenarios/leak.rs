@@ -48,6 +48,7 @@ impl Traffic {
         let client = node.agent();
         let provider = node.agent();
         let tasks = node.tasks(&client, (0..SOCKETS).map(|_| &provider));
+
         // Half of them join a stream, half their own topic, which makes and ends a presence too.
         let own = format!("agent:{}", client.id);
         let topic = |(at, task)| {
@@ -66,6 +67,7 @@ impl Traffic {
                 .into_iter()
                 .map(|socket| (socket, ReplyCounter::default())),
         );
+
         Self {
             node,
             client,
@@ -93,11 +95,13 @@ impl Traffic {
                 } else {
                     continue;
                 };
+
                 let n = self.join_refs[at];
                 let topic = &self.topics[at];
                 let text = format!(r#"["{n}","{reference}{n}","{topic}","{event}",{{}}]"#);
                 self.fleet.send(at, &raw::text(&text));
             }
+
             let waiting = Instant::now();
             while free.is_empty() {
                 self.fleet
@@ -107,12 +111,14 @@ impl Traffic {
                         done += usize::from(!is_joined[at]);
                         free.push(at);
                     });
+
                 assert!(
                     waiting.elapsed() < PATIENCE,
                     "{done} of {begun_pairs} joins and leaves are done"
                 );
             }
         }
+
         count as f64 / begun.elapsed().as_secs_f64()
     }
 
@@ -128,6 +134,7 @@ impl Traffic {
             }));
             number = next;
         }
+
         count as f64 / begun.elapsed().as_secs_f64()
     }
 
@@ -146,7 +153,8 @@ impl Traffic {
     }
 }
 
-/// Joins and leaves, connects and hang-ups, and what the node holds afterwards, beside what it held after a quarter of them.
+/// Joins and leaves, connects and hang-ups, and what the node holds afterwards, beside what it held
+/// after a quarter of them.
 pub fn leak(scale: &Scale) -> Vec<Measured> {
     // In short a fiftieth.
     let (joins, connects) = if scale.part < 1.0 {
@@ -154,6 +162,7 @@ pub fn leak(scale: &Scale) -> Vec<Measured> {
     } else {
         (1_000_000, 100_000)
     };
+
     // The warm-up has everything happen once that happens only once.
     let mut traffic = Traffic::new();
     traffic.joins(joins / 4);
@@ -163,6 +172,7 @@ pub fn leak(scale: &Scale) -> Vec<Measured> {
     let connects_per_second = traffic.connects(connects);
     let after = traffic.level(scale.pause);
     assert_eq!(before.gauges, after.gauges, "{GAUGES:?}");
+
     let note = format!(
         "memory {:.3} of what it was ({:.0} MiB), descriptors {:.3} ({}), no gauge changed; {joins_per_second:.0} joins \
          and leaves a second, {connects_per_second:.0} connects",
@@ -171,6 +181,7 @@ pub fn leak(scale: &Scale) -> Vec<Measured> {
         after.descriptors / before.descriptors,
         before.descriptors,
     );
+
     let name = format!("{joins} joins and leaves, {connects} connects");
     vec![Measured {
         name,

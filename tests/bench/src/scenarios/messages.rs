@@ -1,5 +1,5 @@
-//! Messages between agents that are accepted, each answered when it is durable; beside a bare loop that stores the same rows
-//! and does nothing else.
+//! Messages between agents that are accepted, each answered when it is durable; beside a bare loop
+//! that stores the same rows and does nothing else.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -52,6 +52,7 @@ fn plain(time: Duration, together: u64) -> Measured {
     connection
         .pragma_update(None, "cache_size", -16_384)
         .unwrap();
+
     let schema = include_str!("../../../../node/store/src/migrations/07_messages.sqlite.sql");
     connection.execute_batch(schema).unwrap();
     let mut insert = connection
@@ -61,6 +62,7 @@ fn plain(time: Duration, together: u64) -> Measured {
              VALUES (?1, ?2, ?3, ?4, 1, 'queued', 'at_least_once', '1.1.0', ?5, ?6, 'note', ?7)",
         )
         .unwrap();
+
     let payload = format!(r#"{{"text":"{CONTENT}"}}"#);
     let cpu = own_cpu();
     let begun = Instant::now();
@@ -89,9 +91,11 @@ fn plain(time: Duration, together: u64) -> Measured {
                 ])
                 .unwrap();
         }
+
         connection.execute_batch("COMMIT").unwrap();
         latencies.note(commit.elapsed(), together);
     }
+
     let took = begun.elapsed();
     let name = format!("a bare SQLite loop, {together} of these rows a commit");
     let row = measure(
@@ -104,6 +108,7 @@ fn plain(time: Duration, together: u64) -> Measured {
         own_cpu() - cpu,
         0.0,
     );
+
     Measured {
         generator_cpu: None,
         ..row
@@ -137,6 +142,7 @@ fn by_sockets(scale: &Scale, build: &Path) -> Measured {
         topic: &topics[at],
         payload: "{}",
     };
+
     let streams = door::open(node.address(), 0..SENDERS, entry);
     let mut fleet = Fleet::with(
         streams
@@ -144,6 +150,7 @@ fn by_sockets(scale: &Scale, build: &Path) -> Measured {
             .map(|stream| (stream, ReplyCounter::default())),
     );
     fleet.settle(Duration::from_millis(300));
+
     let server = node.process.cpu();
     let own = own_cpu();
     let each = 1;
@@ -160,6 +167,7 @@ fn by_sockets(scale: &Scale, build: &Path) -> Measured {
             )),
         );
     });
+
     let server_cpu = node.process.cpu() - server;
     let own_cpu = own_cpu() - own;
     measure(
@@ -183,6 +191,7 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
                     )
                 })
                 .collect();
+
             let body = format!(r#"{{"messages":[{}]}}"#, messages.join(","));
             format!(
                 "POST /api/v1/messages/batch HTTP/1.1\r\nHost: {address}\r\nX-Api-Key: {}\r\n\
@@ -193,6 +202,7 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
             .into_bytes()
         })
         .collect();
+
     let connections =
         (0..CONNECTIONS).map(|at| (door::connect(address, at), AnswerCounter::default()));
     let mut fleet = Fleet::with(connections);
@@ -204,11 +214,13 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
     let mut free: Vec<usize> = (0..CONNECTIONS).collect();
     let mut sent = 0_u64;
     let mut answered = 0_u64;
+
     while begun.elapsed() < scale.time || answered < sent {
         assert!(
             begun.elapsed() < scale.time * 10,
             "of {sent} batches {answered} were answered"
         );
+
         while begun.elapsed() < scale.time
             && let Some(at) = free.pop()
         {
@@ -216,12 +228,14 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
             sent_at[at] = Instant::now();
             sent += 1;
         }
+
         fleet.take(Duration::from_secs(1), |at, answers, now| {
             latencies.note(now.duration_since(sent_at[at]), answers * BATCH as u64);
             answered += answers;
             free.push(at);
         });
     }
+
     let took = begun.elapsed();
     let server_cpu = node.process.cpu() - server;
     let own_cpu = own_cpu() - own;

@@ -1,4 +1,5 @@
-//! What is measured. Each scenario gives figures and judges none of them; that nothing is missing or wrong it asserts.
+//! What is measured. Each scenario gives figures and judges none of them; that nothing is missing
+//! or wrong it asserts.
 //!
 //! # Layout
 //! * this file: which there are, and what they share; [`rounds`]: a server beside its baseline
@@ -7,7 +8,8 @@
 //! * [`realtime`]: the channels at `/v1`, beside the others
 //! * [`presence`]: who is told of whom
 //! * [`cluster`]: the same across nodes
-//! * [`sockets`]: connecting, being idle, storms; [`leak`]: what is left after much coming and going
+//! * [`sockets`]: connecting, being idle, storms; [`leak`]: what is left after much coming and
+//!   going
 
 mod cluster;
 mod fan_out;
@@ -166,7 +168,8 @@ impl Sample {
     }
 }
 
-/// Drives a load: `publish` sends one message that `each` readers get; `window` of them are under way at once.
+/// Drives a load: `publish` sends one message that `each` readers get; `window` of them are under
+/// way at once.
 fn drive<C: Counts>(
     fleet: &mut Fleet<C>,
     each: u64,
@@ -199,19 +202,23 @@ fn drive_noting<C: Counts>(
             sent_at.push_back(Instant::now());
             sent += 1;
         }
+
         if over && whole == sent {
             break;
         }
+
         let oldest = sent_at.front().copied();
         fleet.take(Duration::from_secs(5), |at, frames, now| {
             if let Some(oldest) = oldest.filter(|_| notes(at)) {
                 latencies.note(now.duration_since(oldest), frames);
             }
         });
+
         let now_whole = (fleet.frames - first) / each;
         for _ in whole..now_whole {
             sent_at.pop_front();
         }
+
         whole = now_whole;
         let patience = (time * 10).max(Duration::from_secs(3));
         assert!(
@@ -219,6 +226,7 @@ fn drive_noting<C: Counts>(
             "deliveries are missing: {whole} of {sent}"
         );
     }
+
     Sample {
         deliveries: fleet.frames - first,
         took: begun.elapsed(),

@@ -42,6 +42,7 @@ impl Crowd {
             key: &agents[number].key,
             ..Entry::default()
         });
+
         // Spread over all who watch, so that early and late ones are among them.
         let step = watchers.div_ceil(CHECKED);
         let fleet = Fleet::with(streams.into_iter().enumerate().map(|(at, stream)| {
@@ -55,6 +56,7 @@ impl Crowd {
                 },
             )
         }));
+
         let informed = vec![false; members];
         Self {
             node,
@@ -104,6 +106,7 @@ impl Crowd {
                     break;
                 }
             }
+
             let payload = if number < self.watchers {
                 "{}"
             } else {
@@ -116,6 +119,7 @@ impl Crowd {
             };
             self.fleet.send(number, &entry.join_frame());
         }
+
         begun.elapsed()
     }
 
@@ -225,6 +229,7 @@ pub fn watchers(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measu
         if joined < members {
             return None;
         }
+
         let informing = crowd.inform(members, members);
         let server = crowd.node.process.cpu() - server;
         let grown = crowd.node.process.resident() as f64 - resident as f64;

@@ -54,6 +54,7 @@ pub fn fan_out(scale: &Scale) -> Vec<Measured> {
                 )
             },
         };
+
         let base = Load {
             name: format!("a stream, {READERS} readers, {window} in flight"),
             process: server.process(),
@@ -66,8 +67,8 @@ pub fn fan_out(scale: &Scale) -> Vec<Measured> {
 
 type Opened = Box<dyn Fn(SocketAddr, Range<usize>) -> Vec<TcpStream>>;
 
-/// KiB of a node for each quiet connection, once there are some. Each sort has a node of its own: what another had let go of would
-/// be used again.
+/// KiB of a node for each quiet connection, once there are some. Each sort has a node of its own:
+/// what another had let go of would be used again.
 fn weigh(scale: &Scale, many: usize, prepare: impl FnOnce(&mut Node) -> Opened) -> f64 {
     let mut node = Node::start(&[]);
     let open = prepare(&mut node);
@@ -81,7 +82,8 @@ fn weigh(scale: &Scale, many: usize, prepare: impl FnOnce(&mut Node) -> Opened) 
     (node.process.resident() as f64 - low as f64) / (many - few) as f64 / 1_024.0
 }
 
-/// What a quiet subscriber weighs beside a Phoenix socket that has joined a topic: all on one, and each on its own.
+/// What a quiet subscriber weighs beside a Phoenix socket that has joined a topic: all on one, and
+/// each on its own.
 pub fn idle(scale: &Scale) -> Vec<Measured> {
     let many = scale.many.min(10_000);
     let subscribe = |actions: &'static [&'static str], channel: fn(usize) -> String| {
@@ -90,7 +92,9 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
             Box::new(move |to, range| door::subscribe(to, range, &key, channel))
         }
     };
-    // A visitor that sees the others makes the node track them all in presence, as a cluster always does.
+
+    // A visitor that sees the others makes the node track them all in presence, as a cluster always
+    // does.
     let visited = |node: &mut Node| -> Opened {
         let [key, visitor] = node.app_keys([&["subscribe", "publish"], &["subscribe", "presence"]]);
         Box::new(move |to, range| {
@@ -99,6 +103,7 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
             audience
         })
     };
+
     // Readers of one stream, as quiet as can be; and agents, each on its own topic.
     let read = |node: &mut Node| -> Opened {
         let client = node.agent();
@@ -106,6 +111,7 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
         let topic = format!("task_stream:{}", node.task(&client, &provider));
         Box::new(move |to, range| door::open(to, range, |_| Entry::agent(&client.key, &topic)))
     };
+
     let join = |node: &mut Node| -> Opened {
         let agents = node.agents(many);
         let topics: Vec<_> = agents
@@ -118,6 +124,7 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
             })
         })
     };
+
     let row = |name: &str, ours: f64, phoenix: f64| {
         let note =
             format!("{ours:.2} KiB each, {phoenix:.2} KiB for a Phoenix socket; {many} of them");
@@ -127,6 +134,7 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
             ..Measured::default()
         }
     };
+
     let shared = weigh(
         scale,
         many,

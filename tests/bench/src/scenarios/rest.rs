@@ -54,6 +54,7 @@ fn beside_hyper(
             ..Measured::default()
         }];
     }
+
     let reader = door::join(
         address,
         CONNECTIONS,
@@ -99,7 +100,8 @@ fn accepts(address: SocketAddr, request: &str) -> bool {
     asked.is_ok() && status == *b"HTTP/1.1 2"
 }
 
-/// Connections that post the same request again and again, and last the stream's reader, if there is one.
+/// Connections that post the same request again and again, and last the stream's reader, if there
+/// is one.
 struct Posting {
     fleet: Fleet<Either>,
     request: String,
@@ -123,6 +125,7 @@ impl Posting {
                 Either::Answers(AnswerCounter::default()),
             )
         });
+
         let reader = reader.map(|reader| (reader, Either::Frames(FrameCounter::default())));
         let mut fleet = Fleet::with(posting.chain(reader));
         fleet.settle(Duration::from_millis(300));
@@ -142,6 +145,7 @@ impl Posting {
         let mut sent = 0_u64;
         let mut answered = 0_u64;
         let mut read = 0_u64;
+
         loop {
             let over = begun.elapsed() >= time;
             if over && answered == sent && (read == sent * self.chunks || !self.is_read) {
@@ -151,15 +155,18 @@ impl Posting {
                     latencies,
                 };
             }
+
             assert!(
                 begun.elapsed() < time * 10,
                 "of {sent} requests {answered} answered, {read} chunks read"
             );
+
             while !over && let Some(at) = free.pop() {
                 self.fleet.send(at, self.request.as_bytes());
                 sent_at[at] = Instant::now();
                 sent += 1;
             }
+
             self.fleet.take(Duration::from_secs(1), |at, frames, now| {
                 if at == CONNECTIONS {
                     read += frames;

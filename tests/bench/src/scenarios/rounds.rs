@@ -37,7 +37,8 @@ impl<F: FnMut(Duration) -> Sample> Load<'_, F> {
     }
 }
 
-/// The rows of a load and of its baseline: the round with the median ratio of rates, and the median ratio of CPU.
+/// The rows of a load and of its baseline: the round with the median ratio of rates, and the median
+/// ratio of CPU.
 pub fn in_rounds(
     scale: &Scale,
     mut ours: Load<'_, impl FnMut(Duration) -> Sample>,
@@ -49,12 +50,14 @@ pub fn in_rounds(
             [ours.round(scale.round()), base]
         })
         .collect();
+
     let cpu = |[ours, base]: &[Measured; 2]| {
         ours.cpu_per_million.unwrap() / base.cpu_per_million.unwrap()
     };
     let cpu_of_floor = median(pairs.iter().map(cpu));
     let rate = |[ours, base]: &[Measured; 2]| ours.per_second.unwrap() / base.per_second.unwrap();
     pairs.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
+
     let least = rate(&pairs[0]);
     let most = rate(&pairs[ROUNDS - 1]);
     let of_floor = Some(rate(&pairs[ROUNDS / 2]));
@@ -65,6 +68,7 @@ pub fn in_rounds(
         least * 100.0,
         most * 100.0
     );
+
     [
         Measured {
             of_floor,
@@ -76,8 +80,9 @@ pub fn in_rounds(
     ]
 }
 
-/// Runs a load, which starts its own node, on this build and on those of `--against`, in rounds. Gives each build's
-/// round with the median CPU in its first row; that of another build also says what this one takes of it.
+/// Runs a load, which starts its own node, on this build and on those of `--against`, in rounds.
+/// Gives each build's round with the median CPU in its first row; that of another build also says
+/// what this one takes of it.
 pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec<Measured> {
     side_by_side(scale, |binary| {
         let binary = binary.to_owned();
@@ -86,8 +91,9 @@ pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec
     })
 }
 
-/// The same, for a load that runs in slices and gives its rows with the last. Within a round, the builds alternate
-/// slice by slice: a machine's speed changes within a second by more than builds differ.
+/// The same, for a load that runs in slices and gives its rows with the last. Within a round, the
+/// builds alternate slice by slice: a machine's speed changes within a second by more than builds
+/// differ.
 pub fn side_by_side<S>(scale: &Scale, start: impl Fn(&Path) -> S) -> Vec<Measured>
 where
     S: FnMut() -> Option<Vec<Measured>>,
@@ -99,6 +105,7 @@ where
     let mut builds: Vec<_> = builds
         .map(|(contender, binary)| (contender, binary, Vec::new()))
         .collect();
+
     for round in 0..if builds.len() == 1 { 1 } else { ROUNDS } {
         let mut order: Vec<_> = builds.iter_mut().collect();
         // Whoever always came second would meet what the first left in the kernel.
@@ -108,6 +115,7 @@ where
             .into_iter()
             .map(|(_, binary, rounds)| (start(binary), rounds))
             .collect();
+
         while let Some((mut slice, rounds)) = running.pop_front() {
             match slice() {
                 Some(rows) => rounds.push(rows),
@@ -115,9 +123,11 @@ where
             }
         }
     }
+
     if let [(_, _, rounds)] = builds.as_mut_slice() {
         return rounds.remove(0);
     }
+
     let cpu = |rows: &Vec<Measured>| rows[0].cpu_per_million.unwrap();
     let own: Vec<f64> = builds[0].2.iter().map(cpu).collect();
     let rows = builds.into_iter().flat_map(|(contender, _, mut rounds)| {
@@ -128,6 +138,7 @@ where
             .collect();
         ratios.sort_by(f64::total_cmp);
         rounds.sort_by(|a, b| cpu(a).total_cmp(&cpu(b)));
+
         let mut rows = rounds.swap_remove(ROUNDS / 2);
         if !matches!(contender, Contender::Own) {
             let [least, middle, most] = [0, ROUNDS / 2, ROUNDS - 1].map(|at| ratios[at]);
@@ -139,6 +150,7 @@ where
                 .trim_end_matches("; ")
                 .to_owned();
         }
+
         rows.into_iter().map(|row| Measured {
             name: contender.row(&row.name),
             ..row

@@ -16,8 +16,8 @@ use crate::wire::FrameReader;
 
 /// Readers that are not slow.
 const READERS: usize = 1_000;
-/// Chunks that are there before anybody reads, and bytes of each: together more than kernels hold for one connection, so
-/// that a reader of all of them is behind from the beginning.
+/// Chunks that are there before anybody reads, and bytes of each: together more than kernels hold
+/// for one connection, so that a reader of all of them is behind from the beginning.
 const HISTORY: u64 = 200;
 const HISTORY_BYTES: usize = 60_000;
 /// Rounds with the slow reader, and as many without.
@@ -80,8 +80,8 @@ impl Slow {
     }
 }
 
-/// What the others wait with and without it, in rounds, what it costs in memory, and that it gets every chunk in the
-/// end.
+/// What the others wait with and without it, in rounds, what it costs in memory, and that it gets
+/// every chunk in the end.
 pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     let mut node = Node::start(&["stream.ack=memory"]);
     let client = node.agent();
@@ -140,6 +140,7 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
                     fleet.send(READERS, &chunk_frame(n, &provider.id, &task, CONTENT));
                 },
             );
+
             let rounds = &mut rounds[usize::from(has_slow)];
             rounds.frames += frames;
             rounds.took += took;
@@ -152,6 +153,7 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
                 last_slow = Some(slow);
             }
         }
+
         // The last of them goes on reading below; the others hang up here.
         if pair + 1 < PAIRS {
             last_slow = None;

@@ -81,6 +81,7 @@ pub fn connects(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measu
         if sockets.len() < count {
             return None;
         }
+
         let cpu_ms = (house.node.process.cpu() - server) * 1_000.0 / count as f64;
         let per_second = count as f64 / took.as_secs_f64();
         let note = format!(
@@ -96,7 +97,8 @@ pub fn connects(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measu
     }
 }
 
-/// What a joined socket weighs right after it was active and once it is quiet, as the slope between a few and many.
+/// What a joined socket weighs right after it was active and once it is quiet, as the slope between
+/// a few and many.
 pub fn idle(scale: &Scale) -> Vec<Measured> {
     scale
         .contenders
@@ -120,6 +122,7 @@ fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
         }) {
             fleet.add(socket, FrameCounter::default());
         }
+
         held = count;
         let mut beat_all = || {
             let answers = fleet.frames + count as u64;
@@ -127,13 +130,16 @@ fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
             fleet.take_until(answers, PATIENCE);
         };
         beat_all();
+
         let active = process.resident();
         std::thread::sleep(scale.pause);
         let quiet = process.resident();
+
         // A server that had let its sockets go would weigh little.
         beat_all();
         (active as f64, quiet as f64)
     };
+
     let low = weigh(few);
     let high = weigh(scale.many);
     let each = |low: f64, high: f64| (high - low) / (scale.many - few) as f64 / 1_024.0;
@@ -143,6 +149,7 @@ fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
         each(low.0, high.0),
         scale.many
     );
+
     Measured {
         name: contender.row("idle sockets"),
         note,
@@ -164,12 +171,14 @@ pub fn storm(scale: &Scale) -> Vec<Measured> {
         drop(sockets);
         house.has(0);
     }
+
     let note = format!(
         "joined in {:.1} s, and once more in {:.1} s; peak {:.0} MiB",
         rounds[0],
         rounds[1],
         mib(house.node.process.peak() as f64)
     );
+
     let name = format!("storm of {} sockets, twice", scale.many);
     vec![Measured {
         name,
@@ -189,6 +198,7 @@ pub fn reconnect(scale: &Scale, build: &Path) -> Vec<Measured> {
     let begun = Instant::now();
     let server = house.node.process.cpu();
     drop(sockets);
+
     let sockets = house.open(0..count);
     let back = begun.elapsed();
     let cpu = house.node.process.cpu() - server;
@@ -196,6 +206,7 @@ pub fn reconnect(scale: &Scale, build: &Path) -> Vec<Measured> {
     house.has(count);
     let after = house.node.process.resident();
     drop(sockets);
+
     let note = format!(
         "all back and joined in {:.1} s, {:.3} ms of CPU each; memory afterwards {:.3} of what it was ({:.0} MiB)",
         back.as_secs_f64(),
@@ -203,6 +214,7 @@ pub fn reconnect(scale: &Scale, build: &Path) -> Vec<Measured> {
         after as f64 / before as f64,
         mib(before as f64)
     );
+
     let name = format!("reconnect of {count} clients");
     vec![Measured {
         name,

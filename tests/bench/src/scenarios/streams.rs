@@ -17,8 +17,8 @@ const PROVIDERS: usize = 20;
 /// Chunks under way at once.
 const WINDOW: u64 = 200;
 
-/// Many streams with one reader each. Their floor: one small message comes, and one frame goes to one of as many
-/// connections.
+/// Many streams with one reader each. Their floor: one small message comes, and one frame goes to
+/// one of as many connections.
 pub fn streams(scale: &Scale) -> Vec<Measured> {
     let count = scale.many.min(2_000);
     let floor = Process::baseline("floor");
@@ -27,6 +27,7 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
             .map(|number| door::connect(floor.address, number))
             .collect(),
     );
+
     let mut rows = Vec::new();
     for (name, mut server) in scale.by_acknowledgement(&format!("{count} streams")) {
         let run = emitter(&mut server, count);
@@ -39,6 +40,7 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
                 })
             },
         };
+
         rows.extend(in_rounds(
             scale,
             Load {
@@ -49,6 +51,7 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
             base,
         ));
     }
+
     rows
 }
 
@@ -65,6 +68,7 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
         .iter()
         .map(|task| format!("task_stream:{task}"))
         .collect();
+
     let mut streams = door::open(address, 0..count, |number| {
         Entry::agent(&client.key, &topics[number])
     });
@@ -76,6 +80,7 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
             &Entry::agent(&provider.key, &topic),
         ));
     }
+
     let mut fleet = Fleet::of(streams);
     fleet.settle(Duration::from_millis(300));
     move |time| {
@@ -88,6 +93,7 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
                 &chunk_frame(n, &providers[provider].id, &tasks[at], CONTENT),
             );
         });
+
         Sample {
             deliveries: sample.deliveries / 2,
             ..sample
@@ -98,7 +104,8 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
 /// Slices of a round of heartbeats.
 const SLICES: u32 = 60;
 
-/// Sockets that ask one after another and wait for the answer, so that each heartbeat wakes the node.
+/// Sockets that ask one after another and wait for the answer, so that each heartbeat wakes the
+/// node.
 pub fn ping(
     scale: &Scale,
     build: &Path,

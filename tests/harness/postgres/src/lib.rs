@@ -1,4 +1,5 @@
-//! A real PostgreSQL server for tests, in a folder of its own, on a port of its own. It ends with whoever started it.
+//! A real PostgreSQL server for tests, in a folder of its own, on a port of its own. It ends with
+//! whoever started it.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -39,7 +40,8 @@ impl Server {
         Self::start_with(&[])
     }
 
-    /// The same for tests. Even a server that is killed loses nothing, because the kernel has its writes.
+    /// The same for tests. Even a server that is killed loses nothing, because the kernel has its
+    /// writes.
     #[must_use]
     pub fn start_without_fsync() -> Self {
         Self::start_with(&["fsync=off", "full_page_writes=off"])
@@ -54,6 +56,7 @@ impl Server {
             .iter()
             .map(|setting| (*setting).to_owned())
             .collect();
+
         let mut server = Self {
             port: free_port(),
             folder,
@@ -64,7 +67,8 @@ impl Server {
         server
     }
 
-    /// Starts a standby that follows this server from now on. It answers questions, and takes no writes until it is promoted.
+    /// Starts a standby that follows this server from now on. It answers questions, and takes no
+    /// writes until it is promoted.
     #[must_use]
     pub fn standby(&self) -> Self {
         let folder = server_folder();
@@ -75,6 +79,7 @@ impl Server {
             "--checkpoint=fast",
             "--no-sync",
         ]);
+
         copy.arg("--pgdata")
             .arg(folder.path().join("data"))
             .arg("--dbname")
@@ -139,16 +144,19 @@ impl Server {
             .arg(self.folder.path().join("data"))
             .arg("-k")
             .arg(self.folder.path());
+
         command.args([
             "-p",
             &self.port.to_string(),
             "-c",
             "listen_addresses=127.0.0.1",
         ]);
+
         command.args(["-c", "max_connections=200", "-c", "shared_buffers=32MB"]);
         for setting in &self.settings {
             command.args(["-c", setting]);
         }
+
         self.child = Some(
             command
                 .stdin(Stdio::null())
@@ -157,6 +165,7 @@ impl Server {
                 .spawn()
                 .unwrap(),
         );
+
         let end = Instant::now() + PATIENCE;
         while !self.psql("postgres", "SELECT 1").status.success() {
             let exited = self.child.as_mut().unwrap().try_wait().unwrap();
@@ -178,6 +187,7 @@ impl Server {
         let Some(mut child) = self.child.take() else {
             return;
         };
+
         let mut command = unprivileged_command(&program("pg_ctl"));
         command
             .args(["stop", "--silent", "--mode", mode, "--pgdata"])
@@ -299,6 +309,7 @@ fn unprivileged() -> Option<(u32, u32)> {
             .skip(2);
         Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
     };
+
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let is_root = status
         .lines()
@@ -330,6 +341,7 @@ fn server_command() -> Command {
             "--clear-groups".into(),
         ]);
     }
+
     command.arg("--").arg(program("postgres")).current_dir("/");
     command
 }
@@ -378,8 +390,8 @@ pub fn free_ports(count: usize) -> Vec<u16> {
     (0..count).map(|_| reserve_port()).collect()
 }
 
-/// Leaves a connection in TIME_WAIT on a port. For a minute the kernel then gives the port to no other test, while a
-/// server that sets `SO_REUSEADDR` can bind it.
+/// Leaves a connection in TIME_WAIT on a port. For a minute the kernel then gives the port to no
+/// other test, while a server that sets `SO_REUSEADDR` can bind it.
 fn reserve_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

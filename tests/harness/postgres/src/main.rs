@@ -1,4 +1,5 @@
-//! Runs a command beside a PostgreSQL server that lives as long, whose URL it finds in `TEST_MUSTER_STORE_URL`.
+//! Runs a command beside a PostgreSQL server that lives as long, whose URL it finds in
+//! `TEST_MUSTER_STORE_URL`.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stderr,
@@ -15,6 +16,7 @@ fn main() -> ExitCode {
         eprintln!("usage: muster-test-postgres COMMAND [ARGUMENT...]");
         return ExitCode::from(2);
     };
+
     let server = Server::start_without_fsync();
     let status = Command::new(program)
         .args(words)

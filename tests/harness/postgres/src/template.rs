@@ -1,4 +1,5 @@
-//! The data folder of an empty server. `initdb` takes longer than most tests, so it runs once and servers copy its result.
+//! The data folder of an empty server. `initdb` takes longer than most tests, so it runs once and
+//! servers copy its result.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
@@ -14,7 +15,8 @@ const INITDB: [&str; 5] = [
     "--no-sync",
 ];
 
-/// The verifier of [`crate::PASSWORD`] with one iteration. An unoptimised client is slow at the usual 4,096.
+/// The verifier of [`crate::PASSWORD`] with one iteration. An unoptimised client is slow at the
+/// usual 4,096.
 const VERIFIER: &str = "SCRAM-SHA-256$1:bXVzdGVyLXRlc3Rz$hQX18PGMOFYmM16Tz65EsmzNH8gOYksSSbNQx8MF/tw=:\
                         qrzezsoi1VLSulrmkLZHOYxBwT2SpkEAL9qxWY6V1KA=";
 
@@ -27,7 +29,8 @@ pub fn copy_to(data: &Path) {
     copy(&template, data);
 }
 
-/// Beside the running program, in the build folder. Another version, user or set of options has another template.
+/// Beside the running program, in the build folder. Another version, user or set of options has
+/// another template.
 fn path() -> PathBuf {
     let version = check(Command::new(program("initdb")).arg("--version"));
     let mut hasher = DefaultHasher::new();
@@ -37,7 +40,8 @@ fn path() -> PathBuf {
         .with_file_name(format!("postgres-template-{:016x}", hasher.finish()))
 }
 
-/// The template appears whole, by a rename. Of several processes that create it at once, the first wins.
+/// The template appears whole, by a rename. Of several processes that create it at once, the first
+/// wins.
 fn create(template: &Path) {
     // The server's user may be unable to reach the build folder.
     let scratch = server_folder();

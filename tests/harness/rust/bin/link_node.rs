@@ -1,5 +1,6 @@
-//! A node that is nothing but its links, for tests of these: prints what comes as lines of JSON, and does what it is told on
-//! standard input. Settings of `[cluster]` and `[limits]` are its arguments, as NAME=VALUE.
+//! A node that is nothing but its links, for tests of these: prints what comes as lines of JSON,
+//! and does what it is told on standard input. Settings of `[cluster]` and `[limits]` are its
+//! arguments, as NAME=VALUE.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -74,6 +75,7 @@ impl Receiver for Printer {
                 else {
                     return;
                 };
+
                 match topic.as_str() {
                     "ping" => {
                         self.nodes.send(
@@ -92,6 +94,7 @@ impl Receiver for Printer {
                     }
                     _ => {}
                 }
+
                 self.taken.fetch_add(1, Ordering::Relaxed);
                 if self.is_quiet {
                     return;
@@ -119,6 +122,7 @@ async fn main() {
             None => is_quiet = argument == "quiet",
         }
     }
+
     let config = load(&Sources {
         flags,
         ..Sources::default()
@@ -129,6 +133,7 @@ async fn main() {
         ..config.log.clone()
     })
     .unwrap();
+
     let mut registry = metric_definitions::registry();
     let metrics = ClusterMetrics::register(&mut registry);
     let system = system_clock::environment();
@@ -145,6 +150,7 @@ async fn main() {
         metrics,
     )
     .await;
+
     let nodes = match opened {
         Ok(nodes) => nodes,
         Err(error) => {
@@ -155,6 +161,7 @@ async fn main() {
             return;
         }
     };
+
     let (pongs, _) = watch::channel(0);
     let printer = Arc::new(Printer {
         nodes: nodes.clone(),
@@ -167,6 +174,7 @@ async fn main() {
         "{}",
         json!({ "event": "started", "node": nodes.me().to_string() })
     );
+
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -178,6 +186,7 @@ async fn main() {
                 .map(|member| member.key.clone())
                 .find(|key| key.name == name)
         };
+
         match words[..] {
             // From a number on, so many messages of so many bytes.
             ["send", name, first, count, bytes] => {
@@ -206,6 +215,7 @@ async fn main() {
                     heard.changed().await.unwrap();
                     fastest_us = fastest_us.min(clock.monotonic_us() - begun_us);
                 }
+
                 println!("{}", json!({ "event": "pinged", "fastest_us": fastest_us }));
             }
             ["advance", ms] => {
@@ -235,6 +245,7 @@ async fn main() {
             _ => panic!("what is {line:?}?"),
         }
     }
+
     nodes.close().await;
     println!("{}", json!({ "event": "closed" }));
 }

@@ -42,6 +42,7 @@ impl Agent for Clock {
             "cancel" => return context.cancel_timer(text).await.map(Value::from),
             _ => return Err(Error::no_such_method(method)),
         };
+
         context
             .schedule(when, method, value)
             .await

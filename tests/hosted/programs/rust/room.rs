@@ -43,6 +43,7 @@ impl Room {
                 one.is_protocol_enabled()
             ]))
         };
+
         Ok(json!({
             "start": self.start,
             "pid": std::process::id(),
@@ -82,6 +83,7 @@ impl Agent for Room {
                 connection.close(4003, &"ü".repeat(100));
             }
         }
+
         Ok(Admission {
             tags: upgrade.query("tag").into_iter().collect(),
             readonly: upgrade.query("readonly").is_some(),
@@ -127,6 +129,7 @@ impl Agent for Room {
             }
             _ => {}
         }
+
         connection.try_send(message)
     }
 
@@ -203,6 +206,7 @@ impl Agent for Room {
             }
             _ => return Err(Error::no_such_method(method)),
         }
+
         Ok(Value::Null)
     }
 }

@@ -24,6 +24,7 @@ impl Agent for Worker {
             }
             _ => {}
         }
+
         out.send(Chunk {
             kind: Some("artifact".into()),
             metadata: Some(json!({ "page": 1 })),

@@ -1,4 +1,5 @@
-//! The instructions with which generated scenarios message, hire and pay another agent, and that agent's handlers.
+//! The instructions with which generated scenarios message, hire and pay another agent, and that
+//! agent's handlers.
 
 use std::sync::Arc;
 
@@ -37,12 +38,14 @@ async fn hire(task: &Task, op: &Value, terms: &Value, script: &Value) -> Result<
         if let Some(capability) = capability.take() {
             negotiation = negotiation.capability(capability);
         }
+
         let deal = match negotiation.await {
             Err(error) if error.code() == Some("NoDeal") => {
                 return Ok(report(task, "returned", op, &Value::Null, None).into());
             }
             deal => deal?,
         };
+
         report(
             task,
             "returned",
@@ -52,6 +55,7 @@ async fn hire(task: &Task, op: &Value, terms: &Value, script: &Value) -> Result<
         );
         target = (&deal).into();
     }
+
     let mut call = task.call_to(target, json!({ "options": script }));
     if let Some(capability) = capability {
         call = call.capability(capability);

@@ -25,6 +25,7 @@ async fn attachments(task: &Task, mode: &str) -> Result<Value> {
         .map(|part| text(&part["url"]))
         .map(|url| json!([url[..url.len().min(300)], url.len()]))
         .collect();
+
     let messages = history.openai();
     let texts: Vec<_> = messages
         .iter()
@@ -44,6 +45,7 @@ pub async fn execute(task: &Task, name: &str, [a, b]: [&Value; 2]) -> Result<Val
             format!("{} {}", text(b), task.attempt()),
         )
     };
+
     Ok(match name {
         "files" => json!(task.files()),
         "read" => as_text(task.read(&File::of(text(a))).await?),

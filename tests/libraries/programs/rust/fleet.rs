@@ -1,4 +1,5 @@
-//! The program for the cases of fleets. `../../lib/fleet-cases.mjs` says what the instructions mean.
+//! The program for the cases of fleets. `../../lib/fleet-cases.mjs` says what the instructions
+//! mean.
 
 use std::time::Duration;
 
@@ -231,6 +232,7 @@ fn add_handler(worker: Worker, given: &Value) -> Worker {
         "handoffs" if value == true => options.handoffs(),
         _ => options,
     });
+
     let script = given.get("script").cloned();
     let handler = move |task: Task| {
         let script = script.as_ref().unwrap_or(&task.input()["script"]).clone();
@@ -252,6 +254,7 @@ pub async fn main() -> Result {
             .run()
             .await;
     }
+
     let muster = Client::from_env()?;
     for command in list(&settings) {
         println!(
@@ -259,5 +262,6 @@ pub async fn main() -> Result {
             json!({ "result": Box::pin(request(&muster, command)).await.unwrap_or_else(failure) })
         );
     }
+
     Ok(())
 }

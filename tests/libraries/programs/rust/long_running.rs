@@ -130,6 +130,7 @@ pub fn configure(mut worker: Worker, settings: &Value) -> Worker {
     if let Some(port) = settings["probePort"].as_u64() {
         worker = worker.probe_port(port as u16);
     }
+
     for label in list(&settings["middleware"]) {
         let label = text(label).to_owned();
         worker = worker.middleware(move |call, next| observe(label.clone(), call, next));

@@ -1,4 +1,5 @@
-//! The Rust library under the table of cases. `../../lib/script.mjs` says what the instructions mean.
+//! The Rust library under the table of cases. `../../lib/script.mjs` says what the instructions
+//! mean.
 #![allow(
     clippy::unit_arg,
     clippy::unwrap_used,
@@ -424,6 +425,7 @@ async fn main() -> Result {
     if std::env::args().nth(1).unwrap() == "fleet" {
         return fleet::main().await;
     }
+
     let settings: Value = std::env::args().nth(1).unwrap().parse()?;
     let url = muster_agents::settings::url();
     let has_key_fn = std::env::var_os("KEY_FILE").is_some();
@@ -441,8 +443,10 @@ async fn main() -> Result {
                 json!({ "result": result.unwrap_or_else(|error| failure(&error)) })
             );
         }
+
         return Ok(());
     }
+
     let number = |value: &Value| value.as_u64().unwrap() as u32;
     let options = HandlerOptions::slots(number(&settings["slots"]) as usize);
     let options = settings
@@ -457,6 +461,7 @@ async fn main() -> Result {
             "stickyMs" => options.sticky_for(ms(value)),
             _ => options,
         });
+
     let worker = if has_key_fn {
         Worker::with_key_fn(&url, read_key)
     } else {
@@ -467,6 +472,7 @@ async fn main() -> Result {
     } else {
         worker
     };
+
     let worker = if settings["probe"] == true {
         worker.task("probe", 1, async |_| Ok(()))
     } else {
@@ -477,6 +483,7 @@ async fn main() -> Result {
     } else {
         dealings::add_handlers(worker, &settings)
     };
+
     let handlers = Arc::new(settings["handlers"].clone());
     long_running::configure(worker, &settings)
         .drain_timeout(ms(&settings["drainMs"]))

@@ -1,4 +1,5 @@
-//! The instructions that generated scenarios use to report what a handler sees, and to pass bad values.
+//! The instructions that generated scenarios use to report what a handler sees, and to pass bad
+//! values.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +12,8 @@ use crate::{dealings, report, run, text};
 
 static EFFECTS: AtomicU64 = AtomicU64::new(0);
 
-/// Rust's types leave two kinds of bad value: a map whose keys are not strings, and JSON that is nested too deeply.
+/// Rust's types leave two kinds of bad value: a map whose keys are not strings, and JSON that is
+/// nested too deeply.
 async fn pass_bad_value(task: &Task, id: &str, place: &str, kind: &str) -> Result {
     let deep = (0..300).fold(json!(0), |inner, _| Value::Array(vec![inner]));
     let foreign = BTreeMap::from([((1_u8, 2_u8), 3_u8)]);

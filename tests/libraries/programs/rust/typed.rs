@@ -30,6 +30,7 @@ pub fn add_handlers(worker: Worker) -> Worker {
                 .submit(&client, &Order { number: 2 })
                 .field("options", 1)
                 .await?;
+
             let of_turn = REFUND
                 .submit(&client, &Order { number: 3 })
                 .conversation("c")

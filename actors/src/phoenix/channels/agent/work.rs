@@ -46,7 +46,8 @@ pub(super) struct Working {
     worker: WorkerHandle,
     /// Shows all nodes that the agent has a pool.
     pool: Option<Subscription>,
-    /// Shows all nodes which versions it continues, and for which capabilities it is sticky. The keys are the topics.
+    /// Shows all nodes which versions it continues, and for which capabilities it is sticky. The
+    /// keys are the topics.
     markers: HashMap<String, Subscription>,
     sink: Arc<Sink>,
     message_bytes_max: usize,
@@ -90,6 +91,7 @@ impl Push<'_> {
             }
             answer => reply.send(answer.map(|(job, _)| Json::of(&job.assignment()))),
         });
+
         self.socket
             .core
             .queues
@@ -161,6 +163,7 @@ impl Push<'_> {
                     .map(|_| Answer::Now(Json::empty_object()));
             }
         }
+
         self.end_claim(caller, task, closing.attempt, closing.act(ending)?)
             .await
     }
@@ -201,6 +204,7 @@ impl AgentChannel {
                     }
                 }
             });
+
             let message_bytes_max = socket.core.limits.message_bytes_max;
             Box::new(Working {
                 worker,
@@ -223,6 +227,7 @@ impl AgentChannel {
         if name == event::WORK_READY {
             return self.ready(push, &read(payload)?).await;
         }
+
         let task = read::<ClaimRef>(payload)?.task_id;
         match name {
             event::TASK_CLAIM => Ok(push.claim(caller, task).await),
@@ -237,6 +242,7 @@ impl AgentChannel {
                 {
                     return Ok(Answer::Now(Json::of(&json!({ "lease_expires_at": null }))));
                 }
+
                 let response = |job: &Job| {
                     Json::of(&json!({ "lease_expires_at": job.work.lease_expires_at() }))
                 };
@@ -272,6 +278,7 @@ impl AgentChannel {
         if let Some(ms) = ready.silence_ms {
             push.socket.close_after_silence(ms.unsigned_abs());
         }
+
         self.joined.join_pool();
         let Working {
             worker,
@@ -286,6 +293,7 @@ impl AgentChannel {
                     .await,
             );
         }
+
         let source = worker.source(filter.clone()).await?;
         let agent = worker.caller().agent;
         let mut topics = Vec::new();
@@ -296,6 +304,7 @@ impl AgentChannel {
                     .filter(|_| slots > 0)
                     .map(|version| version_topic(agent, capability, version)),
             );
+
             topics.extend(
                 filter
                     .sticky_ms
@@ -303,7 +312,9 @@ impl AgentChannel {
                     .map(|name| sticky_topic(agent, name, capability)),
             );
         }
-        // A marker that stays must have no gap, in which another worker could take this one's sticky tasks.
+
+        // A marker that stays must have no gap, in which another worker could take this one's
+        // sticky tasks.
         markers.retain(|topic, _| topics.contains(topic));
         for topic in topics {
             if let Entry::Vacant(marker) = markers.entry(topic) {
@@ -311,6 +322,7 @@ impl AgentChannel {
                 marker.insert(subscription);
             }
         }
+
         let lost = match &ready.holding {
             Some(holding) => worker.hold(holding).await,
             None => Ok(Vec::new()),
@@ -324,10 +336,13 @@ impl AgentChannel {
                 let reasons = worker.reasons_for(lost).await;
                 reply["reasons"] = json!(reasons);
             }
-            // Reply before filling slots, or a worker stopping a lost task could stop a new claim of the same task.
+
+            // Reply before filling slots, or a worker stopping a lost task could stop a new claim
+            // of the same task.
             push.outlet
                 .reply(push.reference, Status::Ok, &Json::of(&reply));
         }
+
         worker.set_slots(slots, source);
         lost.map(|_| Answer::Later)
     }

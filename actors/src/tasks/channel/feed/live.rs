@@ -13,7 +13,8 @@ use crate::pubsub::Listener;
 use crate::tasks::channel::{Audience, ChannelEvent, REASSIGNED};
 
 impl Feed {
-    /// A new attempt restarted the output. A client still catching up on the old output must rejoin.
+    /// A new attempt restarted the output. A client still catching up on the old output must
+    /// rejoin.
     fn restarted(&self, payload: &Json) {
         let mut inner = self.inner.lock();
         let attempt = payload.parse::<Closing>().unwrap_or_default().attempt;
@@ -25,6 +26,7 @@ impl Feed {
             drop(inner);
             return self.outlet.fail(ErrorCode::ChannelCrash.reason());
         }
+
         inner.restart = attempt;
         inner.streams[place(Direction::Output)] = Cursor {
             is_heard: true,
@@ -42,6 +44,7 @@ impl Feed {
         if inner.is_behind || nth <= cursor.told {
             return false;
         }
+
         if nth == cursor.told + 1
             && self
                 .outlet
@@ -52,6 +55,7 @@ impl Feed {
             self.sent(inner, direction);
             return false;
         }
+
         true
     }
 
@@ -66,9 +70,11 @@ impl Feed {
                 return false;
             }
         }
+
         if is_end(name) && std::mem::replace(&mut inner.is_ended, true) {
             return false;
         }
+
         let is_next = direction.is_none_or(|direction| {
             let cursor = &inner.streams[place(direction)];
             cursor.told == cursor.newest
@@ -84,6 +90,7 @@ impl Feed {
             self.note_if_over(inner);
             return false;
         }
+
         inner.held.push((name.into(), told.payload, direction));
         true
     }
@@ -107,10 +114,12 @@ impl Listener for Feed {
         if name == event::OUTPUT_RESTART {
             return self.restarted(&told.payload);
         }
+
         if name == REASSIGNED {
             let provider = told.payload.parse::<AgentId>().ok();
             let mut inner = self.inner.lock();
             inner.is_unsure |= !inner.is_begun;
+
             // An agent that is both sides stays, as the client.
             let is_client = inner.streams[place(Direction::Output)].is_heard;
             let is_out = inner.is_begun && !is_client && provider != Some(self.agent);
@@ -120,14 +129,17 @@ impl Listener for Feed {
             }
             return;
         }
+
         let (starts, is_full) = {
             let mut inner = self.inner.lock();
             let is_mine = match told.to {
                 Audience::Both => true,
-                // Before the join's reply its side is unknown; chunks from that time are read from the store.
+                // Before the join's reply its side is unknown; chunks from that time are read from
+                // the store.
                 Audience::Only(Side::Client) => inner.streams[place(Direction::Output)].is_heard,
                 Audience::Only(Side::Provider) => inner.streams[place(Direction::Input)].is_heard,
             };
+
             let falls_behind = match told.of {
                 Some((direction, nth)) if name == direction.chunk_event() => {
                     if is_mine {
@@ -149,6 +161,7 @@ impl Listener for Feed {
             let starts = falls_behind && !std::mem::replace(&mut inner.is_behind, true);
             (starts, inner.held.len() > HELD_EVENTS_MAX)
         };
+
         if is_full {
             self.outlet.fail(ErrorCode::Overloaded.reason());
         } else if starts {

@@ -42,7 +42,8 @@ use crate::transport::{Inbound, Transport};
 const TICK: Duration = Duration::from_millis(100);
 /// Time allowed for flushing goodbye frames at shutdown.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bound on a peer's unprocessed frames, in send windows. A peer that exceeds it violates flow control.
+/// Bound on a peer's unprocessed frames, in send windows. A peer that exceeds it violates flow
+/// control.
 const PENDING_WINDOWS_MAX: usize = 4;
 
 /// The nodes of the cluster, with the links to them.
@@ -101,6 +102,7 @@ impl Nodes {
             metrics,
             fallback,
         } = parts;
+
         let timing = Timing {
             heartbeat_ms: config.heartbeat_ms,
             suspect_after_ms: config.suspect_after_ms,
@@ -113,6 +115,7 @@ impl Nodes {
             window_bytes_max: limits.cluster_window_bytes_max,
             message_bytes_max: limits.cluster_message_bytes_max,
         };
+
         let nodes = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             cluster: config.name.as_str().into(),
@@ -139,6 +142,7 @@ impl Nodes {
             fallback,
             members,
         });
+
         let (hub, hub_ends) = Actor::spawn(
             None,
             LinkSupervisor {
@@ -224,6 +228,7 @@ impl Nodes {
         if !membership.take_changed() {
             return changed;
         }
+
         let members = membership.members();
         self.members.send_if_modified(|published| {
             let is_new = **published != members;
@@ -315,23 +320,28 @@ impl Nodes {
         if header.version < PROTOCOL_VERSION_MIN {
             return self.metrics.refused("version");
         }
+
         if header.to.as_ref().is_some_and(|to| *to != self.me) {
             // Addressed to an earlier incarnation of this node.
             return self.metrics.refused("address");
         }
+
         if let Some(connection) = connection.filter(|connection| connection.peer != header.from) {
             tracing::warn!(peer = %connection.peer, "another node sent a message with the wrong sender name; closing the connection");
             connection.cut.cancel();
             return self.metrics.refused("sender");
         }
+
         if let Err(refusal) = self.admits(&header.from) {
             return self.refuse(&header.from, &refusal);
         }
+
         self.note_addresses(header);
         let peer = self.peer(&header.from.name);
         if header.address.is_some() {
             peer.address.lock().clone_from(&header.address);
         }
+
         let pending_max =
             PENDING_WINDOWS_MAX * (self.bounds.window_bytes_max + self.bounds.message_bytes_max);
         let is_too_much = peer.pending_bytes() + bytes.len() > pending_max;
@@ -363,6 +373,7 @@ impl Nodes {
             {
                 peer.tell(LinkMessage::Tick);
             }
+
             if self.now_ms() >= announce_at_ms {
                 announce_at_ms = self.now_ms() + self.config.heartbeat_ms;
                 self.announce();
@@ -372,7 +383,8 @@ impl Nodes {
         }
     }
 
-    /// With Redis-only discovery, an unreachable Redis counts as an unanswered peer: unknown nodes may exist.
+    /// With Redis-only discovery, an unreachable Redis counts as an unanswered peer: unknown nodes
+    /// may exist.
     fn note_silence(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self
@@ -405,8 +417,8 @@ impl Nodes {
         }
     }
 
-    /// Called by a link: removes its peer if the node is no longer known and nothing is pending. Returns whether the
-    /// link should stop.
+    /// Called by a link: removes its peer if the node is no longer known and nothing is pending.
+    /// Returns whether the link should stop.
     pub(crate) fn forget(&self, peer: &Peer) -> bool {
         let mut peers = self.peers.lock();
         let stays = peer.pending_bytes() > 0
@@ -448,17 +460,20 @@ impl Nodes {
 
     /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
-        // A peer ignores messages in or after the goodbye frame, and the last messages complete this node's handovers.
+        // A peer ignores messages in or after the goodbye frame, and the last messages complete
+        // this node's handovers.
         let _in_time = tokio::time::timeout(
             Duration::from_millis(self.config.suspect_after_ms),
             self.flush(),
         )
         .await;
+
         self.has_left.store(true, Ordering::Relaxed);
         self.stop.cancel();
         for peer in self.all_peers() {
             peer.tell(LinkMessage::Tell);
         }
+
         self.announce();
         // Peers disconnect when they receive the goodbye.
         let heard = async {
@@ -471,6 +486,7 @@ impl Nodes {
         if let Some(fallback) = &self.fallback {
             fallback.close().await;
         }
+
         self.tasks.close();
         let _in_time = tokio::time::timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
     }

@@ -29,6 +29,7 @@ impl Cluster for Nodes {
         if to.is_empty() {
             return 0;
         }
+
         let bytes = match message.encode() {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) => {

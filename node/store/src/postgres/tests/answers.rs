@@ -19,6 +19,7 @@ async fn four_connections(store: &SqlStore) {
             connection.batch("SELECT 1").await
         })
     };
+
     assert_eq!(
         join_all((0..4).map(borrow)).await,
         [Ok(()), Ok(()), Ok(()), Ok(())]
@@ -41,6 +42,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
         .unwrap();
     store.create_user(user(1)).await.unwrap();
     Box::pin(four_connections(&store)).await;
+
     let open = || -> BTreeSet<String> {
         let sql = "SELECT pid FROM pg_stat_activity WHERE application_name = 'muster'";
         server
@@ -51,6 +53,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     };
     let before = open();
     assert!(before.len() >= 4, "{before:?}");
+
     let read = pool(&store).read(wait_often).await;
     assert!(matches!(read, Err(StoreError::Unavailable(_))), "{read:?}");
     let tries = AtomicU64::new(0);
@@ -62,6 +65,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
         }
         wait_often(c).await
     });
+
     let written = written.await;
     assert!(
         matches!(written, Err(StoreError::Unavailable(_))),
@@ -69,6 +73,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     );
     assert_eq!(store.user(user(1).id).await, Ok(user(1)));
     tokio::time::sleep(Duration::from_millis(1_000)).await;
+
     let kept = open().intersection(&before).count();
     assert!(
         kept >= before.len() - 2,
@@ -78,8 +83,8 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     store.close().await;
 }
 
-/// A proxy to a server. On a signal its open connections fall silent; later connections still reach the server.
-/// Counts the silent connections on which the client has asked something.
+/// A proxy to a server. On a signal its open connections fall silent; later connections still reach
+/// the server. Counts the silent connections on which the client has asked something.
 async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -98,6 +103,7 @@ async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch
                     _ended = tokio::io::copy_bidirectional(&mut client, &mut server) => return,
                     Ok(()) = told.changed() => {}
                 }
+
                 // `X` is the client's goodbye.
                 if client.read_u8().await.is_ok_and(|kind| kind != b'X') {
                     asked_in_vain.fetch_add(1, Ordering::SeqCst);
@@ -122,6 +128,7 @@ async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
         ..impatient()
     };
     let store = SqlStore::postgres(&url, None, &limits).await.unwrap();
+
     for (n, writes) in [(1, false), (2, true)] {
         store.create_user(user(n)).await.unwrap();
         Box::pin(four_connections(&store)).await;
@@ -132,19 +139,23 @@ async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
         } else {
             assert_eq!(store.user(user(n).id).await, Ok(user(n)));
         }
+
         let first_ms = monotonic_ms() - begun;
         assert!(
             first_ms >= limits.store_statement_timeout_ms,
             "a server may take this long: {first_ms} ms"
         );
+
         for _ in 0..3 {
             assert_eq!(store.user(user(n).id).await, Ok(user(n)));
         }
+
         assert_eq!(
             asked_in_vain.swap(0, Ordering::SeqCst),
             1,
             "the other silent connections are not tried"
         );
     }
+
     store.close().await;
 }

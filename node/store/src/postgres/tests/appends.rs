@@ -17,10 +17,12 @@ pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>
             .unwrap();
         streams.push((order.id, epoch));
     }
+
     (store, streams)
 }
 
-/// Passes everything on, but the server's answers only once the client has stopped sending. Counts how often.
+/// Passes everything on, but the server's answers only once the client has stopped sending. Counts
+/// how often.
 async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -55,6 +57,7 @@ async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
             });
         }
     });
+
     (
         Proxy {
             port,
@@ -71,11 +74,13 @@ async fn the_chunks_of_many_streams_take_one_round_trip_and_one_row() {
     let _url = server.database("trips");
     let (proxy, trips) = counting_round_trips(server.port).await;
     let (store, streams) = with_streams(&proxy.url(&server, "trips"), 8).await;
+
     // The second append attaches a stream, and the third prepares the statement.
     for (id, epoch) in &streams {
         append(&store, append_of(*id, *epoch, 2..=2)).await.unwrap();
         append(&store, append_of(*id, *epoch, 3..=3)).await.unwrap();
     }
+
     trips.store(0, Ordering::SeqCst);
     let appends = streams
         .iter()
@@ -100,6 +105,7 @@ async fn concurrent_streams_share_their_commits() {
     const CHUNKS: u64 = 10;
     let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("shared"), STREAMS).await;
+
     // Every transaction that writes takes the next id.
     let transactions = || -> u64 {
         server
@@ -107,6 +113,7 @@ async fn concurrent_streams_share_their_commits() {
             .parse()
             .unwrap()
     };
+
     let write = async |&(id, epoch): &(TaskId, u64)| {
         for seq in 2..2 + CHUNKS {
             append(&store, append_of(id, epoch, seq..=seq))
@@ -114,6 +121,7 @@ async fn concurrent_streams_share_their_commits() {
                 .unwrap();
         }
     };
+
     let at_first = transactions();
     write(&streams[0]).await;
     let after_one = transactions();
@@ -121,6 +129,7 @@ async fn concurrent_streams_share_their_commits() {
         after_one - at_first >= CHUNKS,
         "a lone stream commits each chunk"
     );
+
     join_all(streams[1..].iter().map(write)).await;
     let commits = transactions() - after_one;
     let chunks = u64::from(STREAMS - 1) * CHUNKS;
@@ -135,11 +144,13 @@ async fn concurrent_streams_share_their_commits() {
 async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
     let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("growing"), 4).await;
+
     // With an older node, every chunk gets a row.
     let _nothing = server.query(
         "growing",
         "INSERT INTO writes (writer, number) VALUES (1, 1); ANALYZE",
     );
+
     for round in 0..30 {
         let seqs = 2 + round * 50..=1 + (round + 1) * 50;
         let appends = streams
@@ -147,6 +158,7 @@ async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
             .map(|(id, epoch)| append(&store, append_of(*id, *epoch, seqs.clone())));
         assert!(join_all(appends).await.iter().all(Result::is_ok));
     }
+
     // A connection reports its counts when it ends, at the latest.
     store.close().await;
     let counted =
@@ -166,6 +178,7 @@ async fn a_locked_stream_delays_only_its_own_chunks_and_keeps_their_order() {
     let [(locked, locked_epoch), (free, free_epoch)] = streams[..] else {
         panic!("two streams")
     };
+
     let has_passed = AtomicBool::new(false);
     let holding = pool(&store).once(async |connection| {
         connection
@@ -182,6 +195,7 @@ async fn a_locked_stream_delays_only_its_own_chunks_and_keeps_their_order() {
                 .unwrap();
             assert!(has_passed.load(Ordering::SeqCst));
         };
+
         let passing = async {
             // The first shares its transaction with the locked stream's first.
             append(&store, append_of(free, free_epoch, 2..=2))

@@ -45,14 +45,17 @@ async fn a_capability_is_looked_up_by_an_index() {
             ];
             plans.push(plan(&c, &agents::discovery_query(true, sort), &values).await);
         }
+
         Ok(plans)
     });
+
     for plan in plans.await.unwrap() {
         assert!(
             plan.contains("capabilities_by_folded") && !plan.contains("Seq Scan"),
             "{plan}"
         );
     }
+
     let query = Query {
         capability: Some("c77".into()),
         ..Query::default()

@@ -6,8 +6,8 @@ use muster_actors::ports::store::FigureStore;
 
 use super::*;
 
-/// Stands in for a host name that moves: a port that leads to the server last set. Open connections stay where they
-/// are.
+/// Stands in for a host name that moves: a port that leads to the server last set. Open connections
+/// stay where they are.
 struct Name {
     port: u16,
     target: Arc<AtomicU16>,
@@ -44,7 +44,8 @@ impl Name {
     }
 }
 
-/// Adds one to a number until it is told to stop; gives how often that was acknowledged, and how often nobody knows.
+/// Adds one to a number until it is told to stop; gives how often that was acknowledged, and how
+/// often nobody knows.
 async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
     let mut done = 0;
     let mut unknown = 0;
@@ -64,6 +65,7 @@ async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
             }
         }
     }
+
     (done, unknown)
 }
 
@@ -199,6 +201,7 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
     let _url = primary.database("fleet");
     let standby = primary.standby();
     primary.confirm_by_standby(true);
+
     // A host that accepts connections and never answers, like a machine that hangs.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hosts = [
@@ -207,6 +210,7 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
         primary.port,
     ]
     .map(|port| format!("127.0.0.1:{port}"));
+
     let several = format!("{}/", hosts.join(","));
     let url = primary
         .url("fleet")
@@ -218,6 +222,7 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
     assert_eq!(store.create_user(user(2)).await, Ok(()), "in the same call");
     assert_eq!(standby.query("fleet", "SELECT count(*) FROM users"), "2");
     store.close().await;
+
     let refused = SqlStore::postgres(
         &format!("{url}?target_session_attrs=read-only"),
         None,
@@ -242,12 +247,14 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
     let store = SqlStore::postgres(&url, None, &impatient()).await.unwrap();
     assert_eq!(store.create_user(user(1)).await, Ok(()));
     standby.stop_immediately();
+
     let unconfirmed = store.create_user(user(2)).await;
     assert!(
         matches!(unconfirmed, Err(StoreError::Unavailable(_))),
         "{unconfirmed:?}"
     );
     standby.launch();
+
     let begun = monotonic_ms();
     while store.check(at(1)).await.is_err() {
         assert!(
@@ -255,6 +262,7 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
             "it goes on when the standby is back"
         );
     }
+
     store.close().await;
 }
 
@@ -272,6 +280,7 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
             "{shares:?}"
         );
     }
+
     let server = Server::start_without_fsync();
     let limits = patient();
     let store = SqlStore::postgres(&server.database("counted"), None, &limits)
@@ -283,11 +292,13 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
         &add_agent(&store, 1, None).await,
         &add_agent(&store, 2, None).await,
     );
+
     store.create_task(order.clone(), None).await.unwrap();
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     let calls_max = PoolSizes::of(limits.store_connections_max).calls;
     let borrowed = &AtomicUsize::new(0);
     let is_counted = &AtomicBool::new(false);
+
     // More calls than connections, of which each keeps the one that it gets.
     let calls = (0..40).map(|_| {
         pool(&store).read(|connection| async move {
@@ -299,6 +310,7 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
             connection.batch("SELECT 1").await
         })
     });
+
     let count = async {
         until("the calls have their share", || {
             borrowed.load(Ordering::Relaxed) >= calls_max
@@ -309,11 +321,13 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
         let (appended, shared) = tokio::join!(join_all(appends), join_all(loads));
         assert!(appended.iter().all(Result::is_ok) && shared.iter().all(Result::is_ok));
         assert_eq!(borrowed.load(Ordering::Relaxed), calls_max);
+
         let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'muster'";
         let open: usize = server.query("counted", sql).parse().unwrap();
         is_counted.store(true, Ordering::Relaxed);
         open
     };
+
     let (called, open) = tokio::join!(join_all(calls), count);
     assert!(called.iter().all(Result::is_ok));
     assert!(
@@ -331,6 +345,7 @@ async fn a_role_that_may_not_make_tables_is_told_the_grant() {
         "fleet",
         "CREATE ROLE ada LOGIN PASSWORD 'only-for-ada'; REVOKE CREATE ON SCHEMA public FROM PUBLIC",
     );
+
     let own = url.replace(
         &format!("postgres:{}@", muster_test_postgres::PASSWORD),
         "ada:only-for-ada@",
@@ -340,6 +355,7 @@ async fn a_role_that_may_not_make_tables_is_told_the_grant() {
         .err()
         .unwrap()
         .to_string();
+
     let grant = "GRANT USAGE, CREATE ON SCHEMA public TO \"ada\"";
     assert!(
         refused.contains(grant) && !refused.contains("only-for-ada"),
@@ -349,6 +365,7 @@ async fn a_role_that_may_not_make_tables_is_told_the_grant() {
     let store = open(&own).await;
     assert_eq!(store.create_user(user(1)).await, Ok(()));
     store.close().await;
+
     // A role that may create nothing can still use the tables that exist.
     let _none = server.query("fleet", "REVOKE CREATE ON SCHEMA public FROM ada");
     let store = open(&own).await;

@@ -39,6 +39,7 @@ async fn a_claim_elsewhere_gets_exactly_what_was_acknowledged_and_fences_no_othe
             .map(|stream| append_each(&here, *stream, 2..=12)),
     )
     .await;
+
     let race = async |&(id, epoch): &(TaskId, u64)| {
         assert_has(&there, id, 12).await;
         let writing = async {
@@ -52,8 +53,10 @@ async fn a_claim_elsewhere_gets_exactly_what_was_acknowledged_and_fences_no_othe
             {
                 acknowledged += 1;
             }
+
             acknowledged
         };
+
         let (acknowledged, head) = tokio::join!(writing, there.claim_stream(id, 0, 0));
         append_each(
             &there,
@@ -63,6 +66,7 @@ async fn a_claim_elsewhere_gets_exactly_what_was_acknowledged_and_fences_no_othe
         .await;
         assert_has(&here, id, acknowledged + 3).await;
     };
+
     tokio::join!(
         join_all(streams[1..].iter().map(race)),
         append_each(&here, streams[0], 13..=100)
@@ -78,6 +82,7 @@ async fn the_journal_of_a_node_that_is_gone_is_compacted_and_deleted() {
     let other = open(&url).await;
     append_each(&paused, streams[0], 2..=30).await;
     assert_eq!(server.query("gone", COUNTS), "2|28|0");
+
     let _aged = server.query(
         "gone",
         "UPDATE stream_journals SET opened_at = now() - interval '2 minutes'",
@@ -99,6 +104,7 @@ async fn a_journal_with_a_damaged_record_is_compacted_and_deleted_too() {
     for stream in &streams {
         append_each(&paused, *stream, 2..=30).await;
     }
+
     let _cut = server.query(
         "damaged",
         "UPDATE stream_journal_rows SET records[1] = substr(records[1], 1, length(records[1]) - 1)
@@ -108,6 +114,7 @@ async fn a_journal_with_a_damaged_record_is_compacted_and_deleted_too() {
         "damaged",
         "UPDATE stream_journals SET opened_at = now() - interval '2 minutes'",
     );
+
     journal_writer::retire_abandoned(pool(&other))
         .await
         .unwrap();
@@ -133,6 +140,7 @@ async fn full_journals_are_compacted_while_their_streams_grow_and_are_read() {
     )
     .await
     .unwrap();
+
     let grow = async |stream: &(TaskId, u64)| {
         for round in 0..20 {
             append_each(&writer, *stream, round * 10 + 2..=round * 10 + 11).await;
@@ -158,6 +166,7 @@ async fn nothing_is_packed_or_moved_while_an_older_node_writes() {
         "older",
         "INSERT INTO writes (writer, number) VALUES (5 << 20, 1)",
     );
+
     append_each(&store, (id, epoch), 2..=10).await;
     append(&store, append_of(id, epoch, 11..=30)).await.unwrap();
     assert_eq!(server.query("older", COUNTS), "30|0|0");
@@ -172,6 +181,7 @@ async fn a_journal_is_not_written_after_its_server_has_restarted() {
     let mut server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("restarted"), 1).await;
     append_each(&store, streams[0], 2..=12).await;
+
     // As a standby that was behind has it.
     let _lost = server.query(
         "restarted",
@@ -192,6 +202,7 @@ async fn a_row_that_is_written_again_after_a_lost_reply_counts_once_even_behind_
     let crate::Database::Postgres(database) = &store.database else {
         panic!("it has no journal")
     };
+
     let writer = journal_writer::JournalWriter::new(database.pool.clone(), usize::MAX);
     let journal = writer.current().await.unwrap().unwrap();
     writer.tails.lock().attach(tails::Tail::new(
@@ -203,6 +214,7 @@ async fn a_row_that_is_written_again_after_a_lost_reply_counts_once_even_behind_
         1,
         Some(Default::default()),
     ));
+
     assert!(writer.tails.lock().stage(&append_of(id, 1, 2..=3)));
     let mut row = writer.tails.lock().rows([id].into_iter()).remove(0);
     for is_closed in [false, false, true] {

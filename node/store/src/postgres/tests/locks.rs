@@ -15,6 +15,7 @@ async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading
     let waiting =
         "SELECT count(*) FROM pg_locks WHERE relation = 'credentials'::regclass AND NOT granted";
     let is_migration_waiting = || server.query("read", waiting) != "0";
+
     // As a backup does, it holds the table until another call has got past the migration.
     let reading = pool(store).once(|c| async move {
         c.batch("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
@@ -27,6 +28,7 @@ async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading
         assert!(caller.is_ok(), "{caller:?}");
         c.batch("COMMIT").await
     });
+
     let next = "ALTER TABLE credentials ADD COLUMN colour text";
     let migrating = async {
         until("the table is locked", || is_locked.load(Ordering::SeqCst)).await;
@@ -56,12 +58,14 @@ async fn making_a_ticket_keeps_nobody_from_using_another_of_its_owner() {
         is_used: false,
         expires_at: at(10_000),
     };
+
     let first = &ticket(1);
     let second = &ticket(2);
     store
         .create_stream_ticket(first.clone(), 10, at(0))
         .await
         .unwrap();
+
     let both = pool(store).write(|c| async move {
         stream_tickets::create(&Sql::Postgres(&c), second, 10, at(1)).await?;
         Ok(store

@@ -17,6 +17,7 @@ async fn with_segment() -> (Server, SqlStore, Vec<(TaskId, u64)>) {
     append(&writer, append_of(streams[0].0, streams[0].1, 2..=20))
         .await
         .unwrap();
+
     let limits = Limits {
         store_call_timeout_ms: 4_000,
         ..Limits::default()

@@ -43,6 +43,7 @@ async fn each_feature_is_allowed_from_its_own_format_on() {
             "format {format}"
         );
     }
+
     let _updated = server.query("formats", "UPDATE clocks SET format = 34");
     assert_eq!(
         allowed_by(&gate).await,
@@ -66,6 +67,7 @@ async fn a_node_that_records_no_clock_counts_for_a_minute_after_its_last_write()
         gate.require(Feature::Files).await,
         Err(ErrorCode::UpgradePending.into())
     );
+
     assert_eq!(
         allowed_by(&UpgradeGate::new(store, true)).await,
         [true; 3],

@@ -42,6 +42,7 @@ impl Secrets {
             tls.certificate.clone(),
             tls.key.clone(),
         ];
+
         let tls = Reloading::new(
             "the database certificates",
             files.into_iter().flatten().collect(),
@@ -70,7 +71,8 @@ impl fmt::Debug for Target {
 }
 
 impl Target {
-    /// The URL means what it means to `psql`. `tls_ca` turns on TLS and verification, unless `sslmode` is `disable`.
+    /// The URL means what it means to `psql`. `tls_ca` turns on TLS and verification, unless
+    /// `sslmode` is `disable`.
     ///
     /// Fails on invalid settings. The message never includes the URL.
     pub fn new(settings: &Settings<'_>, limits: &Limits) -> StoreResult<Self> {
@@ -81,6 +83,7 @@ impl Target {
                 "`sslnegotiation=direct` needs `sslmode=require`, `sslmode=verify-ca` or `sslmode=verify-full`".into(),
             ));
         }
+
         if config.get_ssl_mode() == SslMode::Disable {
             tls = Tls::default();
         } else if let Some(file) = settings.tls_ca {
@@ -92,15 +95,18 @@ impl Target {
                 Verify::ChainAndName
             };
         }
+
         if config.get_application_name().is_none() {
             config.application_name("muster");
         }
+
         let statement = Duration::from_millis(limits.store_statement_timeout_ms);
         if config.get_connect_timeout().is_none() {
             config.connect_timeout(statement);
         }
-        // TCP timeouts detect a dead server; slow statements have the statement timeout. The kernel takes some of these
-        // values in whole seconds.
+
+        // TCP timeouts detect a dead server; slow statements have the statement timeout. The kernel
+        // takes some of these values in whole seconds.
         let silence = statement.max(Duration::from_secs(1));
         if config.get_tcp_user_timeout().is_none() {
             config.tcp_user_timeout(silence);
@@ -111,6 +117,7 @@ impl Target {
         if config.get_keepalives_interval().is_none() {
             config.keepalives_interval(Duration::from_secs(1));
         }
+
         let secrets =
             Arc::new(Secrets::load(settings.url.to_owned(), tls).map_err(StoreError::Unavailable)?);
         Ok(Self {

@@ -19,9 +19,11 @@ use super::servers::Servers;
 use crate::sql::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a pool that has connections already: the call is better served by one of those than by waiting longer.
+/// For a pool that has connections already: the call is better served by one of those than by
+/// waiting longer.
 const CONNECT_ANOTHER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A pool that was refused a connection grows by one this often, so that few calls meet the next refusal.
+/// A pool that was refused a connection grows by one this often, so that few calls meet the next
+/// refusal.
 const GROW_EVERY: Duration = Duration::from_secs(10);
 /// After this, an unused connection is closed, so that another node can have it.
 const IDLE_MAX: Duration = Duration::from_secs(20);
@@ -61,6 +63,7 @@ impl Connections {
             Servers::new(target.secrets.clone()),
             config,
         );
+
         let prepared = Hook::async_fn(move |client: &mut deadpool_postgres::ClientWrapper, _| {
             let session = session.clone();
             Box::pin(async move {
@@ -70,6 +73,7 @@ impl Connections {
                     .map_err(HookError::Backend)
             })
         });
+
         let timeouts = Timeouts {
             wait: Some(wait),
             create: Some(CONNECT_TIMEOUT),
@@ -84,6 +88,7 @@ impl Connections {
             .post_create(prepared)
             .build()
             .map_err(|error| StoreError::Unavailable(error.to_string()))?;
+
         let connections = Arc::new(Self {
             pool,
             permits: Arc::new(Permits::new(size_max)),
@@ -106,6 +111,7 @@ impl Connections {
         if self.pool.status().size > 0 {
             timeouts.create = Some(CONNECT_ANOTHER_TIMEOUT);
         }
+
         let object = self
             .pool
             .timeout_get(&timeouts)
@@ -141,13 +147,15 @@ impl Connections {
         }
     }
 
-    /// Makes calls wait for the connections that the pool has. If it has none, the largest sibling gives one up.
+    /// Makes calls wait for the connections that the pool has. If it has none, the largest sibling
+    /// gives one up.
     fn make_do(&self) {
         let size = self.pool.status().size;
         self.shrink(size.max(1));
         if size > 0 {
             return;
         }
+
         let largest = self
             .siblings
             .all()
@@ -164,6 +172,7 @@ impl Connections {
         if !self.permits.lower_to(size) {
             return;
         }
+
         tracing::warn!(
             size,
             "PostgreSQL or its pooler has reached its connection limit. Raise that limit, or lower \

@@ -2,10 +2,10 @@
 //!
 //! On a remote database, round trips cost more than statements do. Two things save them:
 //!
-//! * BEGIN is sent together with a transaction's first queries. Any other statement waits for BEGIN's reply, because it would
-//!   be committed on its own if BEGIN had failed.
-//! * A *deferred* statement, whose result nobody reads, is sent together with the next statement or with COMMIT. That one
-//!   also reports its error.
+//! * BEGIN is sent together with a transaction's first queries. Any other statement waits for
+//!   BEGIN's reply, because it would be committed on its own if BEGIN had failed.
+//! * A *deferred* statement, whose result nobody reads, is sent together with the next statement or
+//!   with COMMIT. That one also reports its error.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -70,7 +70,8 @@ struct Deferred {
     parameters: Vec<Encoded>,
 }
 
-/// A borrowed connection. It is discarded if a statement may still be running or its server was abandoned.
+/// A borrowed connection. It is discarded if a statement may still be running or its server was
+/// abandoned.
 pub struct Lease {
     object: Option<Borrowed>,
     terms: Terms,
@@ -101,7 +102,8 @@ impl Lease {
             .ok_or_else(|| Failure::NoConnection("closed".into()))
     }
 
-    /// Waits for one reply. The server times out every statement, so a longer silence means that it hangs.
+    /// Waits for one reply. The server times out every statement, so a longer silence means that it
+    /// hangs.
     async fn answer<T>(
         &self,
         mut asked: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,
@@ -109,6 +111,7 @@ impl Lease {
         let Some(answer_timeout) = self.terms.answer_timeout else {
             return Ok(asked.await?);
         };
+
         loop {
             let before = self.answers.load(Ordering::Relaxed);
             if let Ok(answer) = tokio::time::timeout(answer_timeout, asked.as_mut()).await {
@@ -149,7 +152,8 @@ impl Lease {
         }
     }
 
-    /// Sends the deferred statements and then `next`, and waits for all. `next` must be sent by its first poll.
+    /// Sends the deferred statements and then `next`, and waits for all. `next` must be sent by its
+    /// first poll.
     async fn after_deferred<T>(
         &self,
         next: impl Future<Output = Result<T, Failure>>,
@@ -160,7 +164,9 @@ impl Lease {
             .iter()
             .map(|one| maybe_done(self.run_deferred(one)))
             .collect();
-        // The combinators for many futures may yield before they have polled all, and COMMIT would then overtake some.
+
+        // The combinators for many futures may yield before they have polled all, and COMMIT would
+        // then overtake some.
         poll_fn(|context| {
             earlier
                 .iter_mut()
@@ -168,6 +174,7 @@ impl Lease {
             Poll::Ready(_ = next.as_mut().poll(context))
         })
         .await;
+
         for statement in &mut earlier {
             output(Pin::new(statement)).await?;
         }
@@ -280,7 +287,8 @@ impl Lease {
         .await
     }
 
-    /// Sends `begin`, and runs `statements` without waiting for its reply. The outer error is that of `begin`.
+    /// Sends `begin`, and runs `statements` without waiting for its reply. The outer error is that
+    /// of `begin`.
     pub(super) async fn begin_with<T>(
         &self,
         begin: &str,
@@ -297,8 +305,8 @@ impl Lease {
             .map(|((), result)| result)
     }
 
-    /// COMMIT has no reply timeout, because it blocks while a synchronous standby is unavailable. It rolls back if a deferred
-    /// statement has failed.
+    /// COMMIT has no reply timeout, because it blocks while a synchronous standby is unavailable.
+    /// It rolls back if a deferred statement has failed.
     pub(super) async fn commit(&self) -> Result<(), Failure> {
         self.after_deferred(async { Ok(self.object()?.batch_execute("COMMIT").await?) })
             .await

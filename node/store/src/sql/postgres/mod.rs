@@ -1,4 +1,5 @@
-//! The PostgreSQL driver: connection pools, failover, and retries that apply each write at most once.
+//! The PostgreSQL driver: connection pools, failover, and retries that apply each write at most
+//! once.
 
 pub mod connect;
 mod connections;

@@ -24,6 +24,7 @@ impl Encoded {
                 parameters.len()
             )));
         }
+
         let encode = |(parameter, kind): (&Parameter<'_>, &Type)| {
             let mut bytes = BytesMut::new();
             match parameter.to_sql_checked(kind, &mut bytes) {

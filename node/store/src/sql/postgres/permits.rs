@@ -82,6 +82,7 @@ mod tests {
             (held.len(), permits.lower_to(2), permits.lower_to(1)),
             (4, true, false)
         );
+
         assert!(permits.raise());
         drop(held);
         assert_eq!(all().len(), 2);

@@ -1,13 +1,15 @@
 //! The connection pool, and retries that never apply a write twice.
 //!
-//! A write transaction is retried after a lost connection, a serialisation failure or a deadlock. If the reply to
-//! COMMIT is lost, the outcome is unknown, so each write first inserts its ticket into the table `writes`. The retry
-//! inserts the same ticket. That waits for the earlier attempt and fails if it committed, in which case the earlier
-//! result is returned. Tickets commit with their writes, so this also holds after a failover.
+//! A write transaction is retried after a lost connection, a serialisation failure or a deadlock.
+//! If the reply to COMMIT is lost, the outcome is unknown, so each write first inserts its ticket
+//! into the table `writes`. The retry inserts the same ticket. That waits for the earlier attempt
+//! and fails if it committed, in which case the earlier result is returned. Tickets commit with
+//! their writes, so this also holds after a failover.
 //!
-//! Connections belong to the [`ServerGeneration`] of one server. It ends for all pools when a connection finds the server down or
-//! read-only, or when a statement is unanswered long after the server's own timeout. Its connections are then never
-//! reused. A timeout of a whole call says nothing about the server.
+//! Connections belong to the [`ServerGeneration`] of one server. It ends for all pools when a
+//! connection finds the server down or read-only, or when a statement is unanswered long after the
+//! server's own timeout. Its connections are then never reused. A timeout of a whole call says
+//! nothing about the server.
 
 use std::future::Future;
 use std::pin::pin;
@@ -87,6 +89,7 @@ impl Pool {
             call_timeout,
             shared.connections.clone(),
         )?;
+
         let generation = Mutex::new(shared.server_generation.current());
         Ok(Self {
             connections,
@@ -122,13 +125,15 @@ impl Pool {
             pooler: self.pooler.clone(),
             _background_permit: background_permit,
         };
+
         Ok(Arc::new(Lease::new(
             metrics::pool_wait(self.connections.get()).await?,
             terms,
         )))
     }
 
-    /// Periodic jobs wake together, and would each keep a connection open. One that takes long holds up no other.
+    /// Periodic jobs wake together, and would each keep a connection open. One that takes long
+    /// holds up no other.
     async fn background_permit(&self) -> Option<OwnedSemaphorePermit> {
         tokio::time::timeout(
             BACKGROUND_WAIT,
@@ -186,8 +191,8 @@ impl Pool {
 
     /// Runs a transaction with retries, applying it at most once.
     ///
-    /// After an error from `run`, nothing has changed. If the database stays unavailable until the timeout, the outcome
-    /// is unknown.
+    /// After an error from `run`, nothing has changed. If the database stays unavailable until the
+    /// timeout, the outcome is unknown.
     pub async fn write<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
     where
         Fut: Future<Output = Result<T, Failure>>,
@@ -195,7 +200,8 @@ impl Pool {
         self.write_within(None, run).await
     }
 
-    /// Like [`Self::write`]. With a `lock_wait`, it fails with `Locked` as soon as it has waited that long for one lock.
+    /// Like [`Self::write`]. With a `lock_wait`, it fails with `Locked` as soon as it has waited
+    /// that long for one lock.
     pub async fn write_within<T, Fut>(
         &self,
         lock_wait: Option<Duration>,
@@ -230,7 +236,8 @@ impl Pool {
         ended.unwrap_or_else(|_| Err(retries.over()))
     }
 
-    /// `in_doubt` holds the result to return if an unacknowledged COMMIT turns out to have succeeded.
+    /// `in_doubt` holds the result to return if an unacknowledged COMMIT turns out to have
+    /// succeeded.
     async fn try_write<T, Fut>(
         &self,
         ticket: &Ticket,
@@ -247,6 +254,7 @@ impl Pool {
         begin.extend(
             lock_wait.map(|wait| format!("; SET LOCAL lock_timeout = {}", wait.as_millis().max(1))),
         );
+
         let ended = match connection
             .begin_with(&begin, pin!(run(connection.clone())))
             .await
@@ -254,7 +262,8 @@ impl Pool {
             Ok(Ok(result)) => {
                 *in_doubt = Some(result);
                 let committed = connection.commit().await;
-                // The server has refused a deferred statement, so it is certain that nothing was committed.
+                // The server has refused a deferred statement, so it is certain that nothing was
+                // committed.
                 in_doubt.take_if(|_| committed.as_ref().is_err_and(Failure::is_lock_conflict));
                 committed
             }
@@ -264,11 +273,13 @@ impl Pool {
             }
             Err(failure) | Ok(Err(failure)) => Err(failure),
         };
+
         if let Err(failure) = ended {
             self.undo(&connection, &failure).await;
             Box::pin(prepare_retry(&connection, &failure)).await?;
             return Err(failure);
         }
+
         connection.set_at_rest(true);
         in_doubt.take().ok_or_else(|| {
             StoreError::Unavailable("internal error: the result of a database call was lost".into())

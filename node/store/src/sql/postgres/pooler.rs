@@ -1,7 +1,9 @@
-//! Statements behind a pooler in transaction mode, where each transaction may get another server connection.
+//! Statements behind a pooler in transaction mode, where each transaction may get another server
+//! connection.
 //!
-//! Nothing may outlive a transaction there. So every call is one, it begins with its settings, and its statements are
-//! unnamed. That works with any version of PgBouncer, but has the server plan each statement anew.
+//! Nothing may outlive a transaction there. So every call is one, it begins with its settings, and
+//! its statements are unnamed. That works with any version of PgBouncer, but has the server plan
+//! each statement anew.
 
 use std::sync::Arc;
 
@@ -36,7 +38,8 @@ impl Pooler {
         ))
     }
 
-    /// A statement's parameter types. The server is asked once, with a statement that is closed in the same transaction.
+    /// A statement's parameter types. The server is asked once, with a statement that is closed in
+    /// the same transaction.
     pub async fn types(&self, client: &Client, sql: &str) -> Result<Arc<[Type]>, Error> {
         if let Some(types) = self.types.get(sql) {
             return Ok(types);

@@ -1,7 +1,8 @@
-//! What a node finds out before it opens its pools: whether a pooler is in the way, which schema is its own, and how
-//! many connections it may have.
+//! What a node finds out before it opens its pools: whether a pooler is in the way, which schema is
+//! its own, and how many connections it may have.
 //!
-//! The probe prepares no statement and changes no setting, since behind a pooler both would reach other clients.
+//! The probe prepares no statement and changes no setting, since behind a pooler both would reach
+//! other clients.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +28,8 @@ pub struct Probed {
     pub is_pooled: bool,
 }
 
-/// Probes the server. Transient failures are retried for as long as `timeout`, since the database may be starting too.
+/// Probes the server. Transient failures are retried for as long as `timeout`, since the database
+/// may be starting too.
 pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreError> {
     let mut retries = Retries::new();
     let trying = async {
@@ -39,9 +41,11 @@ pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreEr
             }
         }
     };
+
     if timeout.is_zero() {
         return trying.await;
     }
+
     let ended = tokio::time::timeout(timeout, trying).await;
     ended.unwrap_or_else(|_| Err(retries.over()))
 }
@@ -54,6 +58,7 @@ async fn try_probe(target: &Target) -> Result<Probed, Failure> {
         Ok(Ok((second, _))) if !target.is_pooled => share_sessions(&first, &second).await?,
         _ => target.is_pooled,
     };
+
     let limit = "SELECT least(nullif(r.rolconnlimit, -1), nullif(d.datconnlimit, -1),
             current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int)
         FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database()";
@@ -62,6 +67,7 @@ async fn try_probe(target: &Target) -> Result<Probed, Failure> {
         Some(schema) => Some(schema.clone()),
         None => own_schema(&first).await?,
     };
+
     Ok(Probed {
         schema,
         is_pooled,
@@ -79,6 +85,7 @@ async fn row<const N: usize>(client: &Client, query: &str) -> Result<[String; N]
             None
         }
     });
+
     Ok(std::array::from_fn(|at| {
         row.and_then(|row| row.try_get(at).ok()?)
             .unwrap_or_default()
@@ -99,8 +106,8 @@ async fn share_sessions(first: &Client, second: &Client) -> Result<bool, Failure
     Ok(processes.iter().any(|seen| seen.len() > 1) || processes[0] == processes[1])
 }
 
-/// The first schema of the search path. PostgreSQL would go on to later ones, where another installation's tables may
-/// be.
+/// The first schema of the search path. PostgreSQL would go on to later ones, where another
+/// installation's tables may be.
 async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
     let query = "SELECT current_setting('search_path'), (SELECT nspname FROM pg_namespace WHERE nspname = current_user),
             n.nspname, pg_has_role(c.relowner, 'USAGE')
@@ -116,6 +123,7 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
             None => name.to_lowercase(),
         }
     });
+
     let mut names = names.map(|name| {
         if name == "$user" {
             (of_user.clone(), true)
@@ -133,13 +141,16 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
         )
         .into());
     };
+
     if with_tables.is_empty() || with_tables == first {
         return Ok(Some(first));
     }
+
     // The role made its tables before it had a schema of its name, and may have made more since.
     if is_of_user && is_owner == "t" {
         return Ok(None);
     }
+
     let first = quoted(&first);
     let with_tables = quoted(&with_tables);
     let problem = format!(

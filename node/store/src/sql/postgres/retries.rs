@@ -16,8 +16,8 @@ const BACKOFF: Backoff = Backoff {
 /// Maximum attempts per call. The call timeout also applies.
 const TRIES_MAX: u32 = 100;
 
-/// Commits each statement that a failure asks for by itself. One that times out is skipped, since the next attempt asks for it
-/// again.
+/// Commits each statement that a failure asks for by itself. One that times out is skipped, since
+/// the next attempt asks for it again.
 pub(super) async fn prepare_retry(connection: &Lease, failure: &Failure) -> Result<(), Failure> {
     let Failure::RetryAfter(statements) = failure else {
         return Ok(());
@@ -25,6 +25,7 @@ pub(super) async fn prepare_retry(connection: &Lease, failure: &Failure) -> Resu
     if !connection.set_at_rest(false) {
         return Ok(());
     }
+
     for statement in statements {
         let transaction = format!("BEGIN; {statement}; COMMIT");
         match connection.batch(&transaction).await {
@@ -34,6 +35,7 @@ pub(super) async fn prepare_retry(connection: &Lease, failure: &Failure) -> Resu
             committed => committed?,
         }
     }
+
     connection.set_at_rest(true);
     Ok(())
 }
@@ -53,7 +55,8 @@ impl Retries {
         }
     }
 
-    /// Backs off after a transient failure. Returns the error if it is permanent or no attempts are left.
+    /// Backs off after a transient failure. Returns the error if it is permanent or no attempts are
+    /// left.
     pub async fn after(&mut self, failure: Failure) -> StoreResult<()> {
         self.tries += 1;
         if !failure.is_transient() || self.tries >= TRIES_MAX {

@@ -1,12 +1,12 @@
-//! Finds the writable server among the URL's hosts and their addresses. Names are resolved for every connection, since
-//! they may move.
+//! Finds the writable server among the URL's hosts and their addresses. Names are resolved for
+//! every connection, since they may move.
 //!
-//! Candidates are tried concurrently, half a second apart and the last primary first, so a machine that accepts
-//! connections and hangs cannot use up the others' time.
+//! Candidates are tried concurrently, half a second apart and the last primary first, so a machine
+//! that accepts connections and hangs cannot use up the others' time.
 //!
-//! Pooled connections are not probed before use, which would cost every call a round trip. Instead, one failure that
-//! shows the server gone, hung or read-only retires its connections in all pools: idle ones at once, borrowed ones on
-//! return.
+//! Pooled connections are not probed before use, which would cost every call a round trip. Instead,
+//! one failure that shows the server gone, hung or read-only retires its connections in all pools:
+//! idle ones at once, borrowed ones on return.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use tokio_postgres::{Client, Config, Error};
 
 use super::connect::Secrets;
 
-/// Delay before the next candidate is tried concurrently, so that a hung server does not block the others.
+/// Delay before the next candidate is tried concurrently, so that a hung server does not block the
+/// others.
 const NEXT_AFTER: Duration = Duration::from_millis(500);
 
 /// Connects to whichever server is writable.
@@ -60,6 +61,7 @@ impl Servers {
         if let Some(password) = self.secrets.password.current() {
             config.password(password);
         }
+
         let mut places = places(&config).await;
         let last = self.last.lock().clone();
         places.sort_by_key(|place| last.as_ref() != Some(place));
@@ -72,6 +74,7 @@ impl Servers {
                 None if asked.is_empty() => break,
                 None => {}
             }
+
             tokio::select! {
                 Some((place, connected)) = asked.next() => match connected {
                     Ok(connected) => {
@@ -83,6 +86,7 @@ impl Servers {
                 () = tokio::time::sleep(NEXT_AFTER), if places.len() > 0 => {}
             }
         }
+
         match refusal {
             Some(error) => Err(error),
             None => {
@@ -147,6 +151,7 @@ async fn places(config: &Config) -> Vec<Place> {
             .flatten()
             .map(|found| found.ip())
             .collect();
+
         if found.is_empty() {
             // If the name did not resolve, the connection attempt reports that.
             places.push(Place {
@@ -162,6 +167,7 @@ async fn places(config: &Config) -> Vec<Place> {
             }));
         }
     }
+
     places
 }
 
@@ -173,6 +179,7 @@ fn at(config: &Config, place: &Place) -> Config {
         Some(Host::Unix(path)) => drop(one.host_path(path)),
         None => {}
     }
+
     if let Some(address) = place.address {
         one.hostaddr(address);
     }
@@ -185,6 +192,7 @@ fn at(config: &Config, place: &Place) -> Config {
     if let Some(password) = config.get_password() {
         one.password(password);
     }
+
     if let Some(database) = config.get_dbname() {
         one.dbname(database);
     }
@@ -197,6 +205,7 @@ fn at(config: &Config, place: &Place) -> Config {
     if let Some(timeout) = config.get_connect_timeout() {
         one.connect_timeout(*timeout);
     }
+
     if let Some(timeout) = config.get_tcp_user_timeout() {
         one.tcp_user_timeout(*timeout);
     }
@@ -206,6 +215,7 @@ fn at(config: &Config, place: &Place) -> Config {
     if let Some(retries) = config.get_keepalives_retries() {
         one.keepalives_retries(retries);
     }
+
     // As in libpq, `sslmode` does not apply to a Unix socket.
     let is_local = matches!(place.host, Some(Host::Unix(_))) && place.address.is_none();
     one.keepalives(config.get_keepalives())
@@ -243,6 +253,7 @@ mod tests {
                 ("127.0.0.2".to_owned(), 5002)
             ]
         );
+
         let second = at(&config, &found[1]);
         assert_eq!(
             (second.get_hosts().len(), second.get_ports()),
@@ -253,6 +264,7 @@ mod tests {
             (second.get_user(), second.get_dbname(), second.get_options()),
             (Some("me"), Some("muster"), Some("-cx=1"))
         );
+
         let local: Config = "postgres://me@%2Frun/muster?sslmode=require"
             .parse()
             .unwrap();
@@ -260,6 +272,7 @@ mod tests {
             at(&local, &places(&local).await[0]).get_ssl_mode(),
             SslMode::Disable
         );
+
         let nowhere: Config = "postgres://me@name.invalid/muster".parse().unwrap();
         let found = places(&nowhere).await;
         assert_eq!((found.len(), found[0].address), (1, None));

@@ -10,8 +10,9 @@ use super::connect::Target;
 #[derive(Clone, Copy, Debug)]
 pub enum Plans {
     ByStatistics,
-    /// Once, and over an index. For statements that find rows by keys or their ranges: a plan that reads the whole table is
-    /// right while that is empty, and would be kept while it grows by thousands of rows a second.
+    /// Once, and over an index. For statements that find rows by keys or their ranges: a plan that
+    /// reads the whole table is right while that is empty, and would be kept while it grows by
+    /// thousands of rows a second.
     ByKey,
 }
 
@@ -25,8 +26,8 @@ pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
     ("plan_cache_mode", "force_generic_plan"),
 ];
 
-/// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far as the call timeout
-/// allows.
+/// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far
+/// as the call timeout allows.
 pub(super) fn answer_timeout(limits: &Limits) -> Duration {
     let statement_ms = limits.store_statement_timeout_ms;
     let call_ms = limits.store_call_timeout_ms;
@@ -39,8 +40,8 @@ pub fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Settings for each new connection, or behind a pooler for each transaction. Commits are made durable whatever the server's
-/// default; its setting for standbys is kept.
+/// Settings for each new connection, or behind a pooler for each transaction. Commits are made
+/// durable whatever the server's default; its setting for standbys is kept.
 pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -> String {
     let is_local = target.is_pooled;
     let set = if is_local { "SET LOCAL" } else { "SET" };
@@ -49,6 +50,7 @@ pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -
         .as_ref()
         .map(|schema| format!("{set} search_path = {}; ", quoted(schema)))
         .unwrap_or_default();
+
     let statement_ms = limits.store_statement_timeout_ms;
     let plans = match plans {
         Plans::ByStatistics => String::new(),
@@ -62,7 +64,9 @@ pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -
             )
         }
     };
-    // PostgreSQL overestimates recursive queries, and would compile one for half a second to run it for a few milliseconds.
+
+    // PostgreSQL overestimates recursive queries, and would compile one for half a second to run it
+    // for a few milliseconds.
     format!(
         "{path}{plans}{set} jit = off; {set} statement_timeout = {statement_ms}; {set} lock_timeout = {statement_ms}; \
          {set} idle_in_transaction_session_timeout = {statement_ms}; \

@@ -1,8 +1,10 @@
-//! Tickets number a process's writes, so that a retry can tell whether an unanswered COMMIT took effect.
+//! Tickets number a process's writes, so that a retry can tell whether an unanswered COMMIT took
+//! effect.
 //!
-//! `pg_xact_status` cannot: a transaction id that was not yet on disk is reused after a crash, and a promoted standby
-//! may not know it. A ticket is a row in the same transaction, so it fails over with the write. The process's own
-//! number has random bits, because an asynchronous standby may have missed the last one issued.
+//! `pg_xact_status` cannot: a transaction id that was not yet on disk is reused after a crash, and
+//! a promoted standby may not know it. A ticket is a row in the same transaction, so it fails over
+//! with the write. The process's own number has random bits, because an asynchronous standby may
+//! have missed the last one issued.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use parking_lot::Mutex;
 
 use crate::sql::pages::whole;
 
-/// A number that rises. It is partly random, because a promoted standby may have missed the sequence's last value.
+/// A number that rises. It is partly random, because a promoted standby may have missed the
+/// sequence's last value.
 pub const NEXT_ID: &str = "nextval('writers') << 20 | floor(random() * 1048576)::bigint";
 
 /// A writer's id begins with the newest format that it knows; with zeros before format 38.

@@ -36,7 +36,8 @@ pub(super) enum Verify {
 #[derive(Debug, Default)]
 pub(super) struct Tls {
     pub verify: Verify,
-    /// The setting that names the trusted certificates, and their file. Without it, the system's are trusted.
+    /// The setting that names the trusted certificates, and their file. Without it, the system's
+    /// are trusted.
     pub roots: Option<(&'static str, PathBuf)>,
     pub revoked: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
@@ -73,9 +74,11 @@ impl Tls {
             })?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.verifier()?));
+
         let Some(certificate) = &self.certificate else {
             return Ok(builder.with_no_client_auth());
         };
+
         let chain =
             tls::certificates(certificate).map_err(|problem| format!("sslcert: {problem}"))?;
         let file = self.key.as_ref().unwrap_or(certificate);
@@ -85,6 +88,7 @@ impl Tls {
                 file.display()
             )
         })?;
+
         // Avoids `with_client_auth_cert`, which cannot read a certificate of X.509 version 1.
         let key = tls::provider()
             .key_provider
@@ -114,6 +118,7 @@ impl Tls {
             }
             None => rustls_native_certs::load_native_certs().certs,
         };
+
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let revoked = self
@@ -133,6 +138,7 @@ impl Tls {
                     certificates to trust"
                 )
             })?;
+
         Ok(Verifier {
             provider,
             chain: Some(chain),
@@ -176,6 +182,7 @@ fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
                 .zip(parent())
                 .is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
     };
+
     match certificate.tbs_certificate.get::<SubjectAltName>() {
         Ok(Some((_, names))) => names.0.iter().any(|name| match (name, host.parse()) {
             (GeneralName::DnsName(name), _) => is_host(name.as_str()),
@@ -214,11 +221,13 @@ impl ServerCertVerifier for Verifier {
         let Some(chain) = &self.chain else {
             return Ok(ServerCertVerified::assertion());
         };
+
         let Err(error) =
             chain.verify_server_cert(end_entity, intermediates, host, ocsp_response, now)
         else {
             return Ok(ServerCertVerified::assertion());
         };
+
         let certificate = parsed(end_entity)?;
         // The name is checked last, so this error vouches for the chain.
         let is_of_name = matches!(
@@ -227,7 +236,9 @@ impl ServerCertVerifier for Verifier {
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
             )
         );
-        // PostgreSQL's manual makes a self-signed certificate that is its own authority, which rustls rejects.
+
+        // PostgreSQL's manual makes a self-signed certificate that is its own authority, which
+        // rustls rejects.
         let validity = certificate.tbs_certificate.validity;
         let valid = validity.not_before.to_unix_duration().as_secs()
             ..=validity.not_after.to_unix_duration().as_secs();

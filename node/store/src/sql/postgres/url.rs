@@ -1,4 +1,5 @@
-//! Reads a connection URL as `psql` does. The driver knows only some of libpq's parameters; this handles the others.
+//! Reads a connection URL as `psql` does. The driver knows only some of libpq's parameters; this
+//! handles the others.
 //!
 //! No message includes a parameter's value or the URL, which may hold a password.
 
@@ -11,7 +12,8 @@ use tokio_postgres::config::{Host, SslMode, SslNegotiation, TargetSessionAttrs};
 
 use super::tls::{Tls, Verify};
 
-/// Parameters that change nothing here: text is always UTF-8, and there is no GSSAPI and no compression.
+/// Parameters that change nothing here: text is always UTF-8, and there is no GSSAPI and no
+/// compression.
 const WITHOUT_EFFECT: [&str; 9] = [
     "client_encoding",
     "fallback_application_name",
@@ -39,6 +41,7 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
             read.parameter(name, &value)?;
         }
     }
+
     let base = read.with_servers(base)?;
     // A node cannot run on a standby, so it connects to the primary unless the URL says `any`.
     let url = format!("{base}?target_session_attrs=read-write{}", read.for_driver);
@@ -52,21 +55,25 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
                 .into(),
         );
     }
+
     if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
         SOCKET_FOLDERS
             .into_iter()
             .for_each(|folder| _ = config.host_path(folder));
     }
+
     // The driver starts TLS only with a host's name.
     if config.get_hosts().is_empty() {
         for address in config.get_hostaddrs().to_vec() {
             config.host(address.to_string());
         }
     }
+
     // The driver has read libpq's milliseconds as seconds.
     if let Some(timeout) = config.get_tcp_user_timeout().copied() {
         config.tcp_user_timeout(Duration::from_millis(timeout.as_secs()));
     }
+
     config.ssl_mode(read.mode.unwrap_or(SslMode::Prefer));
     read.tls.is_direct = config.get_ssl_negotiation() == SslNegotiation::Direct;
     read.tls
@@ -78,6 +85,7 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
             config.password(password);
         }
     }
+
     Ok((config, read.tls))
 }
 
@@ -183,6 +191,7 @@ impl Read {
             _ if WITHOUT_EFFECT.contains(&name) => {}
             _ => self.pass_on(name, name, value)?,
         }
+
         Ok(())
     }
 
@@ -191,6 +200,7 @@ impl Read {
         if self.hosts.is_empty() && self.ports.is_empty() {
             return Ok(base.into());
         }
+
         let start = base
             .find('@')
             .map(|at| at + 1)
@@ -212,14 +222,17 @@ impl Read {
                 )
             })
             .unzip();
+
         let hosts = if self.hosts.is_empty() {
             hosts.join(",")
         } else {
             self.hosts.join(",")
         };
+
         for host in hosts.split(',').filter(|host| !host.is_empty()) {
             self.pass_on("host", "host", host)?;
         }
+
         let ports = if self.ports.is_empty() {
             ports.join(",")
         } else {
@@ -244,6 +257,7 @@ impl Read {
                 "the parameter `{name}` is not supported, or has an unsupported value. Remove it from the URL"
             ));
         }
+
         self.for_driver.push('&');
         self.for_driver.push_str(&pair);
         Ok(())
@@ -269,6 +283,7 @@ fn password_in(lines: &str, config: &Config) -> Option<String> {
                 _ => fields.last_mut()?.push(character),
             }
         }
+
         let matches = fields
             .iter()
             .zip(wanted)

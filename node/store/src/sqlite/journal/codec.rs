@@ -1,7 +1,8 @@
 //! The format of a journal row: a version, then one record for each append.
 //!
-//! A record is the 16 bytes of the task, then epoch, first seq and chunks as [`crate::logs::codec`] writes them, and a
-//! checksum of all that. Each has its own, so that a damaged one costs no other stream.
+//! A record is the 16 bytes of the task, then epoch, first seq and chunks as [`crate::logs::codec`]
+//! writes them, and a checksum of all that. Each has its own, so that a damaged one costs no other
+//! stream.
 
 use std::collections::HashMap;
 
@@ -69,6 +70,7 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
     } else {
         return Err(Damaged);
     };
+
     Ok(Record {
         task: TaskId::from_bytes(id),
         epoch,
@@ -76,7 +78,8 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
     })
 }
 
-/// The streams whose records are looked for in a damaged row, by either half of their ids, since the other may be damaged.
+/// The streams whose records are looked for in a damaged row, by either half of their ids, since
+/// the other may be damaged.
 pub struct OpenStreams(HashMap<Vec<u8>, Vec<TaskId>>);
 
 impl OpenStreams {
@@ -90,7 +93,8 @@ impl OpenStreams {
         Self(halves)
     }
 
-    /// The task whose id, or its second half, begins these bytes. Tasks of one millisecond share the first half.
+    /// The task whose id, or its second half, begins these bytes. Tasks of one millisecond share
+    /// the first half.
     fn find(&self, bytes: &[u8]) -> Option<TaskId> {
         let is_named = |task: &TaskId| {
             let id = task.as_bytes();
@@ -133,11 +137,13 @@ pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
     let Some((&version, mut rest)) = row.split_first() else {
         return found;
     };
+
     while !rest.is_empty() {
         let Some(task) = open.find(rest) else {
             rest = &rest[1..];
             continue;
         };
+
         let mut after = rest;
         match read_record(&mut after, version) {
             Ok(record) if record.task == task => {
@@ -154,6 +160,7 @@ pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
             }
         }
     }
+
     found
 }
 
@@ -182,6 +189,7 @@ mod tests {
             0..u64::MAX - 10,
             prop::collection::vec(chunk, 0..5),
         );
+
         let record = record.prop_map(|(id, epoch, first_seq, chunks)| Record {
             task: TaskId::from_bytes(id),
             epoch,
@@ -209,6 +217,7 @@ mod tests {
                 &record.chunks,
             );
         }
+
         row
     }
 
@@ -261,6 +270,7 @@ mod tests {
             } else {
                 damaged[at] ^= mask;
             }
+
             assert_eq!(decode(&damaged), Err(Damaged), "{at} {mask}");
             let found = salvage(&damaged, &open);
             let is_intact =
@@ -285,6 +295,7 @@ mod tests {
             let with_checksum = row_of(record);
             row.extend_from_slice(&with_checksum[1..with_checksum.len() - 4]);
         }
+
         assert_eq!(decode(&row), Ok(records.to_vec()));
         // A letter of the first text.
         row.remove(23);
@@ -293,6 +304,7 @@ mod tests {
             &row,
             &OpenStreams::of(records.iter().map(|record| record.task)),
         );
+
         let [first, second] = records;
         assert_eq!(
             found,

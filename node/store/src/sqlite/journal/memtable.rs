@@ -1,7 +1,9 @@
-//! In-memory index, by task, of the committed chunks that are in the journal but not yet in the table.
+//! In-memory index, by task, of the committed chunks that are in the journal but not yet in the
+//! table.
 //!
-//! Only the writer changes it, and only after a commit. Readers consult it before taking their snapshot of the table,
-//! so a chunk that was just moved is in the snapshot. A chunk found in both has the same seq.
+//! Only the writer changes it, and only after a commit. Readers consult it before taking their
+//! snapshot of the table, so a chunk that was just moved is in the snapshot. A chunk found in both
+//! has the same seq.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -124,8 +126,8 @@ impl Memtable {
         }
     }
 
-    /// Removes a task's chunks up to `seq`, which are now in the table, and its tail if that is then empty. The caller
-    /// frees `taken` outside the lock.
+    /// Removes a task's chunks up to `seq`, which are now in the table, and its tail if that is
+    /// then empty. The caller frees `taken` outside the lock.
     pub fn take_upto(&mut self, task: TaskId, seq: u64, taken: &mut Vec<Chunk>) {
         let Some(tail) = self.tails.get_mut(&task) else {
             return;
@@ -149,12 +151,14 @@ impl Memtable {
         ))
     }
 
-    /// Chunks with `after < seq <= upto`, at most about `bytes_max` of them but at least one if there is one.
+    /// Chunks with `after < seq <= upto`, at most about `bytes_max` of them but at least one if
+    /// there is one.
     #[must_use]
     pub fn read(&self, task: TaskId, after: u64, upto: u64, bytes_max: usize) -> Vec<Chunk> {
         let Some(chunks) = self.tails.get(&task).map(|tail| &tail.chunks) else {
             return Vec::new();
         };
+
         let begin = chunks.partition_point(|chunk| chunk.seq <= after);
         let mut found = Vec::new();
         extend_within(
@@ -166,8 +170,8 @@ impl Memtable {
     }
 }
 
-/// Appends the memtable's `fresh` chunks to those from the table, up to about `bytes_max` in total but at least one
-/// chunk.
+/// Appends the memtable's `fresh` chunks to those from the table, up to about `bytes_max` in total
+/// but at least one chunk.
 #[must_use]
 pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
     let last = stored.last().map(|chunk| chunk.seq);
@@ -179,8 +183,8 @@ pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<
     stored
 }
 
-/// The newest chunks of the table and memtable that fit the limits, oldest first. A concurrent compaction may have put
-/// a chunk in both, or moved the table ahead of `fresh`.
+/// The newest chunks of the table and memtable that fit the limits, oldest first. A concurrent
+/// compaction may have put a chunk in both, or moved the table ahead of `fresh`.
 #[must_use]
 pub fn newest(
     stored: Vec<Chunk>,
@@ -195,6 +199,7 @@ pub fn newest(
         .collect();
     let mut found: Vec<Chunk> = Vec::new();
     let mut bytes = 0;
+
     for chunk in all.into_values().rev().take(chunks_max) {
         bytes += chunk.weight();
         if bytes > bytes_max || found.last().is_some_and(|next| chunk.seq + 1 != next.seq) {
@@ -202,6 +207,7 @@ pub fn newest(
         }
         found.push(chunk);
     }
+
     found.reverse();
     found
 }

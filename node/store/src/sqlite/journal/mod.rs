@@ -1,18 +1,21 @@
-//! The chunk journal. Chunks are written twice: first to one journal row per transaction, and later, batched by task,
-//! to the table. Appends are scattered over many streams, so a direct insert would dirty a page or two per chunk.
+//! The chunk journal. Chunks are written twice: first to one journal row per transaction, and
+//! later, batched by task, to the table. Appends are scattered over many streams, so a direct
+//! insert would dirty a page or two per chunk.
 //!
-//! The writer owns the [`Journal`]. Within a transaction it only stages what will change; [`Journal::committed`] makes
-//! that true in the [`Memtable`], which readers see too. After a transaction that failed, memory is read from the
-//! journal again, as at the start ([`Journal::load`]).
+//! The writer owns the [`Journal`]. Within a transaction it only stages what will change;
+//! [`Journal::committed`] makes that true in the [`Memtable`], which readers see too. After a
+//! transaction that failed, memory is read from the journal again, as at the start
+//! ([`Journal::load`]).
 //!
-//! **Compaction** moves chunks to the table: the tasks of the memtable, sorted as the table is, a slice in each
-//! transaction. A slice is at least twice what the transaction appends, so the memtable shrinks whatever the load, and
-//! never holds more than its bound and a few transactions. Then the journal rows of before are dropped, a few in each
-//! transaction.
+//! **Compaction** moves chunks to the table: the tasks of the memtable, sorted as the table is, a
+//! slice in each transaction. A slice is at least twice what the transaction appends, so the
+//! memtable shrinks whatever the load, and never holds more than its bound and a few transactions.
+//! Then the journal rows of before are dropped, a few in each transaction.
 //!
-//! The second write pays for itself: a direct insert dirties about 8 KiB for a 150-byte chunk, while a compaction
-//! writes each page once. A compaction starts at `limits.store_journal_bytes_max`, or after a minute if the node has
-//! time. Anything that needs a whole log in the table (opening a stream, ending a task) has the writer move it first.
+//! The second write pays for itself: a direct insert dirties about 8 KiB for a 150-byte chunk,
+//! while a compaction writes each page once. A compaction starts at
+//! `limits.store_journal_bytes_max`, or after a minute if the node has time. Anything that needs a
+//! whole log in the table (opening a stream, ending a task) has the writer move it first.
 
 mod codec;
 mod memtable;
@@ -45,9 +48,11 @@ use crate::sql::{Sql, ready};
 const SLICE_BYTES_MIN: usize = 64 * 1024;
 /// Capacity of the row buffer that is kept for reuse.
 const ROW_KEPT_BYTES: usize = 1024 * 1024;
-/// Journal rows deleted per transaction; raised if needed to finish within [`DROP_TRANSACTIONS_MAX`].
+/// Journal rows deleted per transaction; raised if needed to finish within
+/// [`DROP_TRANSACTIONS_MAX`].
 const DROP_ROWS: i64 = 64;
-/// Bound on the transactions that delete a compaction's journal rows, because the next compaction must wait for them.
+/// Bound on the transactions that delete a compaction's journal rows, because the next compaction
+/// must wait for them.
 const DROP_TRANSACTIONS_MAX: i64 = 16;
 /// Appends of this size ([`Append::weight`]) fill whole table pages, so they bypass the journal.
 const DIRECT_BYTES: usize = 16 * 1024;
@@ -133,6 +138,7 @@ impl Journal {
             damage,
         } = replay(c)?;
         damage.into_iter().for_each(Damage::report);
+
         let rows = rows.unwrap_or(1..1);
         self.first_row = rows.start;
         self.next_row = rows.end;
@@ -149,6 +155,7 @@ impl Journal {
         let Some(first) = append.chunks.first() else {
             return Ok(());
         };
+
         let c = &*database.lock();
         let head = self.head(c, append.task)?;
         let unwritten = Head {
@@ -163,6 +170,7 @@ impl Journal {
         if head.is_none() && streams::is_deleted(c, append.task)? {
             return Err(StoreError::Fenced);
         }
+
         self.check_keys(database, &append)?;
         let sql = Sql::Sqlite(database);
         if append.saved.is_some()
@@ -170,6 +178,7 @@ impl Journal {
         {
             return Err(StoreError::Fenced);
         }
+
         let is_first = head.is_none_or(|head| head.last_seq == 0);
         if is_first || append.begins_task {
             begin(database, &append, is_first, self.begin_tasks)?;
@@ -177,6 +186,7 @@ impl Journal {
         if append.saved.is_some() {
             ready(checkpoints::save_appended(&sql, &[&append]))?;
         }
+
         if append.weight() < DIRECT_BYTES {
             codec::encode(
                 &mut self.staged.row,
@@ -188,6 +198,7 @@ impl Journal {
         } else {
             self.staged.large.insert(append.task);
         }
+
         let tail = self.staged.tails.entry(append.task);
         tail.or_insert_with(|| Tail::behind(behind))
             .extend(append.epoch, append.chunks);
@@ -207,7 +218,8 @@ impl Journal {
         streams::head(c, task)
     }
 
-    /// Rejects duplicate idempotency keys: a duplicate means that another writer has taken over the stream.
+    /// Rejects duplicate idempotency keys: a duplicate means that another writer has taken over the
+    /// stream.
     fn check_keys(&self, database: &Embedded, append: &Append) -> StoreResult<()> {
         let mut keys = HashSet::new();
         for key in append
@@ -227,6 +239,7 @@ impl Journal {
                 return Err(StoreError::Fenced);
             }
         }
+
         let is_all_in_memory = || {
             self.memtable
                 .lock()
@@ -238,6 +251,7 @@ impl Journal {
         if keys.is_empty() || is_all_in_memory() {
             return Ok(());
         }
+
         let keys: Vec<&str> = keys.into_iter().map(|key| key.as_str()).collect();
         if streams::has_any_key(database, append.task, &keys)? {
             Err(StoreError::Fenced)
@@ -246,7 +260,8 @@ impl Journal {
         }
     }
 
-    /// Moves all of a task's chunks to the table, including staged ones. An error fails the transaction.
+    /// Moves all of a task's chunks to the table, including staged ones. An error fails the
+    /// transaction.
     pub fn settle(&mut self, database: &Embedded, task: TaskId) -> StoreResult<()> {
         let mut chunks = Vec::new();
         let mut head = None;
@@ -256,25 +271,29 @@ impl Journal {
             head = Some(tail.head());
             chunks.extend(tail.chunks().cloned());
         }
+
         if let Some(tail) = self.staged.tails.remove(&task) {
             head = Some(tail.head());
             chunks.extend(tail.into_chunks());
         }
+
         self.staged.settled.insert(task);
         let Some(head) = head else { return Ok(()) };
+
         // A slice of this transaction may have moved some already.
         let stored = streams::head(&database.lock(), task)?.map_or(0, |stored| stored.last_seq);
         chunks.retain(|chunk| chunk.seq > stored);
         streams::store_chunks(database, task, head, &chunks)
     }
 
-    /// Starts a compaction if the memtable exceeds its bound, the journal twice that, or `is_due` and it is not empty.
-    /// The journal's size matters because tasks that end are settled early and leave rows that only a compaction
-    /// deletes.
+    /// Starts a compaction if the memtable exceeds its bound, the journal twice that, or `is_due`
+    /// and it is not empty. The journal's size matters because tasks that end are settled early and
+    /// leave rows that only a compaction deletes.
     pub fn begin_compaction(&mut self, is_due: bool) {
         if self.compaction.is_some() {
             return;
         }
+
         let rows = self.next_row - self.first_row;
         let mut tasks = {
             let memtable = self.memtable.lock();
@@ -286,6 +305,7 @@ impl Journal {
             }
             memtable.tasks()
         };
+
         // Reverse table order, because tasks are popped from the end.
         tasks.sort_unstable_by(|a, b| b.cmp(a));
         self.bytes_since_compaction = 0;
@@ -308,12 +328,13 @@ impl Journal {
         self.compaction.is_some()
     }
 
-    /// Moves the next slice of a running compaction: twice `appended_bytes`, and at least `SLICE_BYTES_MIN`. An error
-    /// fails the transaction.
+    /// Moves the next slice of a running compaction: twice `appended_bytes`, and at least
+    /// `SLICE_BYTES_MIN`. An error fails the transaction.
     pub fn compact(&mut self, database: &Embedded, appended_bytes: usize) -> StoreResult<()> {
         let Some(compaction) = &mut self.compaction else {
             return Ok(());
         };
+
         if compaction.tasks.is_empty() {
             let end = compaction
                 .rows_end
@@ -323,6 +344,7 @@ impl Journal {
                 .prepare_cached("DELETE FROM chunk_journal WHERE id < ?1")
                 .and_then(|mut s| s.execute([end]))
                 .map_err(sql_error)?;
+
             // Safe before the commit: a failed transaction reloads the journal.
             self.first_row = end;
             if end == compaction.rows_end {
@@ -330,11 +352,13 @@ impl Journal {
             }
             return Ok(());
         }
+
         let slice = slice_of(
             compaction,
             &self.memtable.lock(),
             SLICE_BYTES_MIN.max(appended_bytes * 2),
         );
+
         for (task, head, chunks) in slice {
             streams::store_chunks(database, task, head, &chunks)?;
             self.staged.compacted.push((task, head.last_seq));
@@ -342,21 +366,25 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes this transaction's journal row, just before the commit. An error fails the transaction.
+    /// Writes this transaction's journal row, just before the commit. An error fails the
+    /// transaction.
     pub fn write(&mut self, database: &Embedded) -> StoreResult<()> {
         let c = &*database.lock();
         for task in std::mem::take(&mut self.staged.large) {
             self.settle(database, task)?;
         }
+
         if self.staged.row.is_empty() {
             return Ok(());
         }
+
         // SQLite rolls back by itself on some errors; the row would then be committed alone.
         if c.is_autocommit() {
             return Err(StoreError::Unavailable(
                 "the transaction ended unexpectedly".into(),
             ));
         }
+
         c.prepare_cached("INSERT INTO chunk_journal (id, data) VALUES (?1, ?2)")
             .and_then(|mut s| s.execute(params![self.next_row, self.staged.row]))
             .map_err(sql_error)?;
@@ -411,15 +439,17 @@ fn begin(
                 .map_or(Ok(()), |status| Err(StoreError::WrongStatus(*status)))
         });
     }
+
     if begun.is_err() {
         execute(c, "ROLLBACK TO beginning")?;
     }
+
     execute(c, "RELEASE beginning")?;
     begun
 }
 
-/// Takes the next slice of a compaction, with each task's resulting table head. The last task may be taken only in
-/// part.
+/// Takes the next slice of a compaction, with each task's resulting table head. The last task may
+/// be taken only in part.
 fn slice_of(
     compaction: &mut Compaction,
     memtable: &Memtable,
@@ -434,6 +464,7 @@ fn slice_of(
         let Some(tail) = memtable.tail(task) else {
             continue;
         };
+
         let mut chunks = Vec::new();
         for chunk in tail.chunks() {
             if bytes >= bytes_min {
@@ -443,6 +474,7 @@ fn slice_of(
             bytes += chunk.weight();
             chunks.push(chunk.clone());
         }
+
         let last_seq = chunks.last().map_or(0, |chunk| chunk.seq);
         slice.push((
             task,
@@ -453,5 +485,6 @@ fn slice_of(
             chunks,
         ));
     }
+
     slice
 }

@@ -1,6 +1,7 @@
 //! Reads the journal's rows into a memtable, as after a crash.
 //!
-//! A damaged record stops no replay. Its stream gets lost chunks in its place, and a compaction stores those like any other.
+//! A damaged record stops no replay. Its stream gets lost chunks in its place, and a compaction
+//! stores those like any other.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -63,6 +64,7 @@ impl Stream {
         let Some(first_seq) = chunks.first().map(|first| first.seq) else {
             return;
         };
+
         let head = self.tail.head();
         if head.closed {
             self.is_damaged = true;
@@ -113,6 +115,7 @@ impl Streams {
                 })),
             }),
         };
+
         match (stream, found) {
             (Some(stream), Salvaged::Intact(record)) => stream.add(record),
             (Some(stream), Salvaged::Lost { last_seq, .. }) => stream.add_damaged(last_seq),
@@ -134,6 +137,7 @@ fn open_streams(c: &Connection) -> rusqlite::Result<OpenStreams> {
 pub fn replay(c: &Connection) -> StoreResult<Replay> {
     let mut replay = Replay::default();
     let mut streams = Streams::default();
+
     // Read at the first damaged row.
     let mut open: Option<OpenStreams> = None;
     let mut statement = c
@@ -149,6 +153,7 @@ pub fn replay(c: &Connection) -> StoreResult<Replay> {
             .as_bytes()
             .unwrap_or_default();
         replay.bytes += data.len();
+
         let found = match (codec::decode(data), &mut open) {
             (Ok(records), _) => records.into_iter().map(Salvaged::Intact).collect(),
             (Err(_), Some(open)) => codec::salvage(data, open),
@@ -156,10 +161,12 @@ pub fn replay(c: &Connection) -> StoreResult<Replay> {
                 codec::salvage(data, unread.insert(open_streams(c).map_err(sql_error)?))
             }
         };
+
         for one in found {
             streams.add(c, one)?;
         }
     }
+
     for (task, stream) in streams.0 {
         let Some(mut stream) = stream else { continue };
         stream.lose_upto(stream.lost_upto);
@@ -170,6 +177,7 @@ pub fn replay(c: &Connection) -> StoreResult<Replay> {
             replay.memtable.append(task, stream.tail);
         }
     }
+
     if open.is_some() && replay.damage.is_empty() {
         replay.damage.push(Damage::somewhere_in(TABLE));
     }

@@ -1,4 +1,5 @@
-//! Tests the journal against a plain map, across compactions, rejected appends, rollbacks and reloads.
+//! Tests the journal against a plain map, across compactions, rejected appends, rollbacks and
+//! reloads.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -43,7 +44,8 @@ fn appended(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> Append {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many chunks to a task, `skip` past its end, with keys from a few, of a writer of some epoch.
+    /// So many chunks to a task, `skip` past its end, with keys from a few, of a writer of some
+    /// epoch.
     Append {
         task: u8,
         count: u64,
@@ -77,6 +79,7 @@ fn step() -> impl Strategy<Value = Step> {
         proptest::option::of(0..40_u8),
         letters,
     );
+
     prop_oneof![
         6 => append.prop_map(|(task, count, skip, epoch, key, letters)| {
             Step::Append { task, count, skip, epoch, key, letters }
@@ -103,15 +106,18 @@ fn model_append(model: &mut Model, number: u8, append: &Append) -> StoreResult<(
     if append.chunks.is_empty() {
         return Ok(());
     }
+
     let mut log = model.get(&number).cloned().unwrap_or_default();
     let mut keys: HashSet<_> = log
         .chunks
         .iter()
         .filter_map(|chunk| chunk.idempotency_key.clone())
         .collect();
+
     if log.closed || append.epoch < log.epoch {
         return Err(StoreError::Fenced);
     }
+
     for chunk in &append.chunks {
         let is_new = chunk
             .idempotency_key
@@ -122,6 +128,7 @@ fn model_append(model: &mut Model, number: u8, append: &Append) -> StoreResult<(
         }
         log.chunks.push(chunk.clone());
     }
+
     log.epoch = append.epoch;
     model.insert(number, log);
     Ok(())
@@ -140,6 +147,7 @@ impl Subject {
             .lock()
             .pragma_update(None, "foreign_keys", false)
             .unwrap();
+
         let journal = Journal::load(&connection.lock(), bytes_max, begin_streaming).unwrap();
         connection.lock().execute_batch("BEGIN").unwrap();
         Self {
@@ -252,7 +260,8 @@ proptest! {
                 Step::Commit { appended_bytes } => {
                     subject.commit(appended_bytes);
                     committed.clone_from(&model);
-                    // The slice that follows is not committed, but moves nothing that a reader could miss.
+                    // The slice that follows is not committed, but moves nothing that a reader
+                    // could miss.
                     for (number, log) in &committed {
                         prop_assert_eq!(&subject.read(*number, 0, u64::MAX >> 1, usize::MAX), &log.chunks);
                         let part = subject.read(*number, at, at + 5, 700);
@@ -326,6 +335,7 @@ fn rows_are_dropped_in_parts_once_all_of_them_is_moved() {
             .unwrap();
         subject.commit(0);
     }
+
     let rows = |subject: &Subject| -> i64 {
         let count = "SELECT count(*) FROM chunk_journal";
         subject
@@ -336,6 +346,7 @@ fn rows_are_dropped_in_parts_once_all_of_them_is_moved() {
     };
     assert_eq!(rows(&subject), 200);
     subject.journal.begin_compaction(true);
+
     let mut counts = Vec::new();
     while subject.journal.is_compacting() {
         subject.commit(0);
@@ -350,12 +361,14 @@ fn a_transaction_that_ended_by_itself_leaves_no_row() {
     subject
         .append(appended(task(1), 1, vec![chunk(1, None, 10)]))
         .unwrap();
+
     // As SQLite does when it cannot go on.
     subject.connection.lock().execute_batch("ROLLBACK").unwrap();
     assert!(matches!(
         subject.journal.write(&subject.connection),
         Err(StoreError::Unavailable(_))
     ));
+
     let rows: i64 = subject
         .connection
         .lock()
@@ -374,12 +387,14 @@ fn rows_of_tasks_that_ended_are_dropped_too() {
             .append(appended(task(number), 1, vec![chunk(1, None, 100)]))
             .unwrap();
         subject.commit(0);
+
         // Its task ends at once: the memtable never holds much.
         subject
             .journal
             .settle(&subject.connection, task(number))
             .unwrap();
         subject.commit(0);
+
         let count = "SELECT count(*) FROM chunk_journal";
         let rows: i64 = subject
             .connection
@@ -388,6 +403,7 @@ fn rows_of_tasks_that_ended_are_dropped_too() {
             .unwrap();
         most = most.max(rows);
     }
+
     assert!(most < 80, "{most} rows");
 }
 
@@ -404,6 +420,7 @@ fn a_journal_that_is_damaged_or_does_not_fit_costs_one_stream() {
             .unwrap();
         subject.commit(0);
     }
+
     let cut = |id: u8| {
         format!(
             "UPDATE chunk_journal SET data = CAST(substr(data, 1, length(data) - 1) AS BLOB) WHERE id = {id}"
@@ -428,6 +445,7 @@ fn a_journal_that_is_damaged_or_does_not_fit_costs_one_stream() {
             [Damage::of("chunk_journal", task(1))],
             "{damage}"
         );
+
         assert_eq!(
             found.memtable.read(task(1), 0, 9, usize::MAX),
             left,
@@ -440,6 +458,7 @@ fn a_journal_that_is_damaged_or_does_not_fit_costs_one_stream() {
         );
         c.execute_batch("ROLLBACK TO damage").unwrap();
     }
+
     // The damaged record's chunks are in the table already.
     subject
         .journal
@@ -465,6 +484,7 @@ fn chunks_of_a_deleted_task_are_neither_restored_nor_taken() {
         .lock()
         .execute_batch("DELETE FROM streams; DELETE FROM tasks")
         .unwrap();
+
     subject.journal.reload(&subject.connection.lock()).unwrap();
     assert_eq!(
         (
@@ -525,10 +545,12 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
             }
             expected.push((id, bodies(&store, id).await));
         }
+
         // All of it is acknowledged, so nothing is written meanwhile.
         for name in ["muster.db-wal", "muster.db"] {
             std::fs::copy(folders.0.path().join(name), folders.1.path().join(name)).unwrap();
         }
+
         let copy = SqlStore::embedded(folders.1.path(), &limits).unwrap();
         for (id, chunks) in expected {
             assert_eq!(chunks.len(), 40);
@@ -540,6 +562,7 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
                     .len(),
                 2
             );
+
             let old = append(&copy, appended(id, 3, vec![chunk(41, None, 1)])).await;
             assert_eq!(old, Err(StoreError::Fenced), "the epoch is known");
             let again = append(
@@ -553,6 +576,7 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
                 Ok(())
             );
         }
+
         copy.close().await;
         store.close().await;
     }
@@ -582,6 +606,7 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
                     (1..=seqs.len() as u64).collect::<Vec<_>>(),
                     "a gap or a repeat"
                 );
+
                 assert!(seqs.len() >= least, "{} chunks after {least}", seqs.len());
                 least = seqs.len();
                 let keys: Vec<_> = (1..=least).map(|seq| format!("k{seq}").into()).collect();
@@ -592,9 +617,11 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
                 );
                 readings += 1;
             }
+
             readings
         })
     };
+
     for seq in 1..=400 {
         append(
             &*store,
@@ -606,6 +633,7 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
             .await
             .unwrap();
     }
+
     ended.store(true, Ordering::Relaxed);
     assert!(reading.await.unwrap() > 3);
     store.close().await;
@@ -623,6 +651,7 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
     )
     .await
     .unwrap();
+
     let pages = |count: i64| {
         store.write(transaction!(|sql| {
             sql.one(&format!("PRAGMA max_page_count = {count}"), &[], |row| {
@@ -631,6 +660,7 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
             .await
         }))
     };
+
     // No fewer than there are; the free ones of the table take a few chunks.
     pages(1).await.unwrap();
     let mut last = 1;
@@ -641,12 +671,14 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
         }
         assert!(last < 100, "the disk is never full");
     };
+
     assert!(matches!(failed, StoreError::Unavailable(_)), "{failed}");
     assert_eq!(
         bodies(&store, id).await.len() as u64,
         last,
         "what failed is not to be read"
     );
+
     pages(1_000_000).await.unwrap();
     assert_eq!(
         append(&store, appended(id, 1, vec![chunk(last + 2, None, 1)])).await,
@@ -660,12 +692,14 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
         .await,
         Err(StoreError::Fenced)
     );
+
     assert_eq!(
         append(&store, appended(id, 1, vec![chunk(last + 1, None, 1)])).await,
         Ok(())
     );
     assert_eq!(bodies(&store, id).await.len() as u64, last + 1);
     store.close().await;
+
     // The store holds the lock of the folder.
     drop(store);
     let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();

@@ -24,6 +24,7 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let by_id = "a.id IN (SELECT ?::uuid UNION ALL SELECT id FROM agents WHERE owner = ?
         UNION ALL SELECT agent FROM team_members WHERE team = ?)";
     select.search(filter, by_id, &["a.name", "a.did"]);
+
     let capable =
         "EXISTS (SELECT 1 FROM agent_capabilities c WHERE c.folded = ? AND c.agent = a.id)";
     select.with(capable, filter.capability.as_deref().map(normalized));
@@ -41,12 +42,14 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         ),
         _ => select.with("a.status = ?", filter.status.clone()),
     }
+
     let columns = &format!(
         "{}, a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
         (SELECT count(*) FROM tasks t WHERE t.provider = a.id AND t.status IN ('pending', 'in_progress')),
         a.base_price, a.handlers",
         crate::tables::outcomes::columns("a")
     );
+
     let read = |row: &mut Row<'_>| {
         let (tasks_completed, tasks_failed): (u64, u64) = (row.take()?, row.take()?);
         Ok(StoredRow::Agent(AgentRow {
@@ -87,6 +90,7 @@ pub async fn agent_names(
             online: None,
         })
     };
+
     sql.many_with(
         names,
         &[Value::ids(agents.iter().copied()), user.into()],
@@ -98,6 +102,7 @@ pub async fn agent_names(
 pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut select = Select::from("credentials c");
     select.and("c.kind <> 'session'");
+
     // Leave out the keys of erased accounts.
     select.with("c.agent IS NULL OR c.agent <> ?", Some(NOBODY));
     select.belonging(&query.filter, &["c.user_id"], &["c.agent"]);
@@ -136,6 +141,7 @@ pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             created_at,
             ..
         } = row.document()?;
+
         Ok(StoredRow::App(AppRow {
             id,
             name,
@@ -165,6 +171,7 @@ pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             revoked_at: row.take()?,
         }))
     };
+
     select
         .page(
             sql,

@@ -48,6 +48,7 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
         ..
     } = list.build("t", columns);
     values.extend(values![[0xFF; 16], TASKS_MAX, 0_u8]);
+
     let mut groups = BTreeMap::new();
     for row in sql.many(&listing, &values, read).await? {
         if let StoredRow::Failure(row) = row {
@@ -59,6 +60,7 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
             groups.entry(key).or_insert(row).count += 1;
         }
     }
+
     let mut groups: Vec<FailureRow> = groups.into_values().collect();
     groups.sort_by_key(|group| Reverse(group.count));
     let (wanted, page) = page_of(groups, &query.page);

@@ -1,5 +1,6 @@
-//! The console's lists and figures. They add no full index, because that slows the writes of all agents. Open work is
-//! found through partial indexes, and ended tasks as in the API's lists. A search in the text of other records may scan their table.
+//! The console's lists and figures. They add no full index, because that slows the writes of all
+//! agents. Open work is found through partial indexes, and ended tasks as in the API's lists. A
+//! search in the text of other records may scan their table.
 
 mod accounts;
 mod failures;

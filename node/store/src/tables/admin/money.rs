@@ -38,6 +38,7 @@ pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         "n.id IN (SELECT ?::uuid UNION ALL SELECT negotiation FROM agreements WHERE id = ?)",
         &[],
     );
+
     select.with("n.status = ?", query.filter.status.clone());
     let columns = "n.offers, n.id, n.client, n.provider, n.status, n.agreement, n.updated_at";
     let read = |row: &mut Row<'_>| {
@@ -68,6 +69,7 @@ pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         "{ACCOUNT}, l.balance,
         (SELECT coalesce(sum(h.balance), 0)::bigint FROM ledger_accounts h WHERE h.holder = l.account AND h.balance > 0)"
     );
+
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Balance(BalanceRow {
             account: account(row)?,

@@ -20,6 +20,7 @@ pub async fn rules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         .filter(|(_, (name, _))| query.filter.matches([name.as_str()]))
         .collect();
     let (wanted, mut page) = page_of(all, &query.page);
+
     for (owner, rule) in wanted {
         page.items.push(StoredRow::Rule(Box::new(
             view(sql, owner, rule, None, query.now).await?,

@@ -32,6 +32,7 @@ pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     } else {
         select.search(filter, "s.id = ?", &["s.name", "s.external_client"]);
     }
+
     select.with(&format!("{STATUS} = ?"), filter.status.clone());
     let columns =
         format!("{COLUMNS}, (SELECT c.id FROM conversations c WHERE c.id = s.conversation)");

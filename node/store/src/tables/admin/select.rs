@@ -1,4 +1,5 @@
-//! Builds a query from the filters that were given. Values are always parameters, never part of the text.
+//! Builds a query from the filters that were given. Values are always parameters, never part of the
+//! text.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,8 @@ pub struct Select {
     pub values: Vec<Value<'static>>,
     /// How many of the values the conditions use; later ones belong to columns.
     condition_values: usize,
-    /// The alternatives of the narrowest condition on whose rows they are, each with an index of its own.
+    /// The alternatives of the narrowest condition on whose rows they are, each with an index of
+    /// its own.
     sides: Vec<String>,
 }
 
@@ -92,11 +94,13 @@ impl Select {
         self.and(&self.sides.join(" OR "));
     }
 
-    /// The rows that can be on a page. No index orders an `OR`, so each side gives its newest separately.
+    /// The rows that can be on a page. No index orders an `OR`, so each side gives its newest
+    /// separately.
     fn candidates(&self, key: &str, newest: &str) -> String {
         if self.sides.is_empty() || self.rows.contains(" INDEXED BY ") {
             return self.rows.clone();
         }
+
         let either = self.sides.join(" OR ");
         let side = |side: &String| {
             format!(
@@ -112,7 +116,8 @@ impl Select {
         )
     }
 
-    /// Applies the search text: to the condition `by_id` if it is an id, otherwise to these columns.
+    /// Applies the search text: to the condition `by_id` if it is an id, otherwise to these
+    /// columns.
     pub fn search(&mut self, filter: &Filter, by_id: &str, columns: &[&str]) {
         match (filter.id(), &filter.text) {
             (Some(id), _) => self.with(by_id, Some(id)),
@@ -181,11 +186,13 @@ impl Select {
             "SELECT {key}, {columns} FROM {} {newest}",
             self.candidates(key, &newest)
         );
+
         let keyed = |row: &mut Row<'_>| match order {
             Order::Id(_) => Ok((row.take()?, read(row)?)),
             Order::Seq(_) => Ok((place_bytes(row.take()?), read(row)?)),
         };
         let rows = sql.many_with(&list, &self.values, keyed).await?;
+
         // A search that finds little has scanned the table; counting would scan it again.
         let total = match request.after {
             None if rows.len() <= request.limit => rows.len() as u64,
@@ -194,6 +201,7 @@ impl Select {
                     .await?
             }
         };
+
         let Page { items, next, .. } = page(rows, request.limit, total, |(key, _)| *key);
         Ok(Page {
             items: items.into_iter().map(|(_, row)| row).collect(),
@@ -224,8 +232,8 @@ pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow
     )
 }
 
-/// What SQL's `lower` may make of a text in any case. It may know only ASCII, so other letters are tried as typed, lower, upper
-/// and capitalised.
+/// What SQL's `lower` may make of a text in any case. It may know only ASCII, so other letters are
+/// tried as typed, lower, upper and capitalised.
 pub fn cases_of(text: &str) -> BTreeSet<String> {
     let lower = text.to_lowercase();
     let capitalised = lower

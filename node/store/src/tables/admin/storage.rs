@@ -22,6 +22,7 @@ pub async fn owners(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             quota_bytes: None,
         }))
     };
+
     select
         .page_by_offset(
             sql,

@@ -10,7 +10,8 @@ use crate::sql::{Decode, Dialect, Failure, Sql};
 use crate::tables::lists::tasks::TaskList;
 use crate::tables::lists::{Builder, List};
 
-/// The numbers of tasks to search for one page of top-level tasks. The small window usually fills the page.
+/// The numbers of tasks to search for one page of top-level tasks. The small window usually fills
+/// the page.
 const TOP_LEVEL_WINDOWS: [u32; 2] = [500, 25_000];
 
 /// The tasks that match all of a filter but its status. Conditions call their table `tasks`.
@@ -26,6 +27,7 @@ pub(super) async fn matching(
         .parent
         .into_iter()
         .for_each(|parent| tasks.of_parent(parent));
+
     filter
         .capability
         .iter()
@@ -43,6 +45,7 @@ pub(super) async fn matching(
         (Some(name), _) => tasks.of_end_user(name),
         (None, _) => {}
     }
+
     let mut list = tasks.builder;
     if let Some(capability) = &filter.capability {
         let forms: Vec<String> = cases_of(capability)
@@ -51,9 +54,11 @@ pub(super) async fn matching(
             .collect();
         list.and(&format!("lower(capability) IN ({})", forms.join(", ")));
     }
+
     if filter.only_priced {
         list.and("price > 0");
     }
+
     list.party(["client", "provider"], filter.agent);
     list.user("client_owner", "provider", filter.user);
     Ok(list)
@@ -69,11 +74,11 @@ pub(super) async fn ids(
     crate::tables::lists::listed(sql, list, request, 0, read, |id| *id).await
 }
 
-/// Reads the ids of a page of top-level tasks. For a user, that includes the child tasks that other users submitted to
-/// the user's agents, because the user cannot see their parents.
+/// Reads the ids of a page of top-level tasks. For a user, that includes the child tasks that other
+/// users submitted to the user's agents, because the user cannot see their parents.
 ///
-/// No index contains only top-level tasks, so a page skips a bounded number of children. A page can therefore be short
-/// or empty and still have a next page. Its `total` counts only the page itself.
+/// No index contains only top-level tasks, so a page skips a bounded number of children. A page can
+/// therefore be short or empty and still have a next page. Its `total` counts only the page itself.
 pub(super) async fn top_level_ids(
     sql: &Sql<'_>,
     user: Option<UserId>,
@@ -84,6 +89,7 @@ pub(super) async fn top_level_ids(
         total: 0,
         next: None,
     };
+
     for window in TOP_LEVEL_WINDOWS {
         let mut submitted = Builder::new(sql.dialect(), "tasks", "id");
         submitted.role("client_owner", user);
@@ -98,6 +104,7 @@ pub(super) async fn top_level_ids(
             0,
         )
         .await?;
+
         let total = ids.len().min(request.limit) as u64;
         found = page(ids, request.limit, total, |id| *id);
         if found.next.is_some() || oldest.is_none() {
@@ -105,6 +112,7 @@ pub(super) async fn top_level_ids(
         }
         found.next = oldest;
     }
+
     Ok(found)
 }
 
@@ -114,6 +122,7 @@ fn top_level(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -
         let oldest = list.value(oldest);
         list.within(&format!("id >= (SELECT {oldest}::uuid)"));
     }
+
     if let Some(user) = user {
         let user = list.value(user);
         list.and(&format!(
@@ -122,6 +131,7 @@ fn top_level(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -
     } else {
         list.and("parent IS NULL");
     }
+
     list.user("client_owner", "provider", user);
     list.build("tasks", "id")
 }

@@ -28,7 +28,8 @@ const WAITING: &str = "w.phase = 'queued'";
 const LIMITED: &str = "w.phase = 'limited'";
 const RUNNING: &str = "w.phase = 'claimed'";
 const PARKED: &str = "w.phase = 'parked'";
-/// The condition that an open task is stuck. `?` is the time before which the task must have become available.
+/// The condition that an open task is stuck. `?` is the time before which the task must have become
+/// available.
 const STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
         SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited') OR w.available_at >= ?))";
@@ -63,6 +64,7 @@ fn matching_open_tasks(filter: &Filter) -> Select {
             .map(|id| select.bind(" OR t.id = ? OR t.hiring = ?", id));
         select.and(&(of_end_user + &by_id.unwrap_or_default()));
     }
+
     select.with("t.parent = ?", filter.parent);
     if filter.only_priced {
         select.and("t.price > 0");
@@ -70,6 +72,7 @@ fn matching_open_tasks(filter: &Filter) -> Select {
     if let Some(capability) = &filter.capability {
         select.with_any_case("lower(t.capability) = ?", capability);
     }
+
     let conditions =
         selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
     conditions
@@ -91,6 +94,7 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
         Some("pending" | "in_progress") => select.with("t.status = ?", filter.status.clone()),
         _ => return Box::pin(any_tasks(sql, query, tasks)).await,
     }
+
     task_rows(sql, select, query, &query.page).await
 }
 
@@ -102,6 +106,7 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
             .builder
             .statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
     }
+
     let Page {
         items: ids,
         total,
@@ -119,6 +124,7 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
             .build("tasks", "id");
         task_history::ids(sql, &list, &query.page).await?
     };
+
     let mut select = Select::from("tasks t");
     select.with("t.id = ANY(?)", Some(Value::Ids(ids)));
     Ok(Page {
@@ -203,6 +209,7 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         FROM {} GROUP BY lower(t.capability), w.version ORDER BY lower(t.capability), coalesce(w.version, -1) LIMIT {limit} OFFSET {offset}",
         select.rows
     );
+
     let read = |row: &mut Row<'_>| {
         let total: u64 = row.take()?;
         let queue = QueueRow {
@@ -217,6 +224,7 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         };
         Ok((total, StoredRow::Queue(queue)))
     };
+
     let rows = sql.many(&list, &select.values, read).await?;
     let limit = query.page.limit;
     Ok(Page {
@@ -243,6 +251,7 @@ pub async fn troubled_queues(
         ORDER BY row_number() OVER (PARTITION BY owner ORDER BY capability, version), owner LIMIT {limit}",
         tasks.rows
     );
+
     let read = |row: &mut Row<'_>| {
         Ok(QueueLoad {
             queue: Queue {
@@ -270,6 +279,7 @@ pub async fn capability_loads(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String
         FROM {} AND ({WAITING} OR {RUNNING}) GROUP BY 1 ORDER BY count(t.client_owner) = 0, count(*) DESC, 1 LIMIT ?1",
         open_tasks(&Filter::all(None)).rows
     );
+
     let limit = whole(limit);
     let mut loads = sql.many(&of_tasks, &values![limit], read_load).await?;
     loads.extend(sql.many(OF_AGENTS, &values![limit], read_load).await?);
@@ -324,6 +334,7 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         )
         .await;
     }
+
     let mut list = Builder::new(sql.dialect(), "messages", "seq");
     list.party(["from_agent", "to_agent"], *agent);
     list.user_of_either(["from_agent", "to_agent"], *user);
@@ -338,6 +349,7 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         page_rows(&query.page),
         0_u8
     ]);
+
     let mut select = Select::from("messages m");
     select.with(
         "m.id = ANY(?)",
@@ -345,6 +357,7 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             sql.many(&listing, &values, |row| row.take()).await?,
         )),
     );
+
     Ok(Page {
         total,
         ..message_rows(
@@ -394,6 +407,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         "h.id = ? OR h.id IN (SELECT webhook FROM deliveries WHERE id = ?)",
         &["h.url"],
     );
+
     select.with(
         &format!("{WEBHOOK_STATUS} = ?"),
         query.filter.status.clone(),
@@ -412,6 +426,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             attempts: Vec::new(),
         }))
     };
+
     let mut page = select
         .page(sql, Order::Id("h.id"), &query.page, &columns, read)
         .await?;
@@ -427,6 +442,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             outcome: row.take()?,
         })
     };
+
     for row in &mut page.items {
         if let StoredRow::Webhook(webhook) = row {
             webhook.attempts = sql.many(attempts, &values![webhook.id], read).await?;

@@ -17,7 +17,8 @@ use crate::tables::tasks::notes;
 use crate::tables::tasks::reads;
 use crate::tables::{ledger, row_counts, streams};
 
-/// Locks the conversations of these jobs and of the batch's new turns, and reads what placing those takes.
+/// Locks the conversations of these jobs and of the batch's new turns, and reads what placing those
+/// takes.
 pub async fn read(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -32,6 +33,7 @@ pub async fn read(
         .chain(turns.iter().map(|turn| turn.conversation.id))
         .collect();
     add_locked(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
+
     let (stored, new): (Vec<_>, Vec<_>) = turns
         .iter()
         .partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
@@ -48,6 +50,7 @@ pub async fn read(
                 .flat_map(|found| found.open.iter().copied()),
         );
     }
+
     if !open.is_empty() {
         let query = format!(
             "SELECT id FROM tasks WHERE id = ANY(?1) AND {}",
@@ -58,11 +61,13 @@ pub async fn read(
                 .await?,
         );
     }
+
     let keys: Vec<_> = stored.iter().filter_map(|turn| turn.key).collect();
     let previous: Vec<_> = stored
         .iter()
         .filter_map(|turn| Some(*turn.previous??.as_bytes()))
         .collect();
+
     for (condition, ids) in [
         ("key = ANY(?1) AND key IS NOT NULL", keys),
         ("task = ANY(?1)", previous),
@@ -73,6 +78,7 @@ pub async fn read(
                 .extend(history::entries(sql, condition, &[Value::Ids(ids)]).await?);
         }
     }
+
     let owners: HashSet<[u8; 16]> = new
         .iter()
         .flat_map(|turn| turn.conversation.owner.counted_as())
@@ -81,6 +87,7 @@ pub async fn read(
     for owner in &owners {
         counting.push(row_counts::of(sql, row_counts::CONVERSATIONS, owner));
     }
+
     let bases = versions::bases(sql, new.iter().map(|turn| turn.conversation.id).collect());
     let (counts, base_versions) = try_join(sql.pipelined(counting), bases).await?;
     relations.counts = owners.into_iter().zip(counts).collect();
@@ -149,9 +156,11 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
         .iter()
         .map(|change| (change.task, change.version))
         .collect();
+
     for turn in &changes.new_turns {
         versions.remove(&turn.position.task);
     }
+
     let mut writes = Writes::default();
     writes.add(&INSERT, changes.created.iter().map(inserted));
     writes.add(&UPDATE, changes.updated.iter().map(updated));
@@ -159,12 +168,14 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
         &history::INSERT,
         changes.new_turns.iter().map(history::inserted),
     );
+
     writes.add(
         "UPDATE turns SET version = ?2 WHERE task IN (?1)",
         versions
             .into_iter()
             .map(|(task, version)| Vec::from(values![task, version])),
     );
+
     writes.run(sql).await?;
     Box::pin(removal::carry(sql, &changes.carried_instructions)).await?;
     for (turn, retry) in &changes.moved_turns {

@@ -1,4 +1,5 @@
-//! Deletes conversations: marks them at once, and erases their tasks a few at a time. Their rows stay, for the ledger.
+//! Deletes conversations: marks them at once, and erases their tasks a few at a time. Their rows
+//! stay, for the ledger.
 
 use muster_actors::ports::store::{ErasedTasks, Locks};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -56,7 +57,8 @@ pub async fn mark(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Fai
     Ok(conversation)
 }
 
-/// Marks those of the conversations that are still idle, unless they are locked. Also returns those that were marked before.
+/// Marks those of the conversations that are still idle, unless they are locked. Also returns those
+/// that were marked before.
 pub async fn mark_idle(
     sql: &Sql<'_>,
     ids: &[ConversationId],
@@ -83,6 +85,7 @@ async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Resul
         conversation.is_deleted = true;
         marked.push(conversation.clone());
     }
+
     sql.defer_each(&UPDATE, &marked.iter().map(updated).collect::<Vec<_>>())
         .await?;
     count(sql, &marked, -1).await
@@ -107,22 +110,26 @@ pub async fn erase_some(
     if ids.is_empty() {
         return Ok(None);
     }
+
     let list = format!(
         "SELECT {}, {CHUNK_COUNT}, {DOCUMENT_KIB} FROM tasks WHERE id = ANY(ARRAY(
              SELECT id FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL
              UNION ALL SELECT task FROM turns WHERE conversation = ANY(?1) LIMIT ?2))",
         *WITHOUT_INPUT
     );
+
     let asked = [Value::ids(ids), tasks_max(sql.dialect()).into()];
     let mut found: Vec<(Task, usize, usize)> = sql
         .many(&list, &asked, |row| {
             Ok((read_task(row)?, row.take()?, row.take()?))
         })
         .await?;
+
     if locks == Locks::Skip {
         let free = tasks::try_lock(sql, found.iter().map(|(task, ..)| task.id).collect()).await?;
         found.retain(|(task, ..)| free.contains(&task.id));
     }
+
     let is_done = found.is_empty() && locks == Locks::Skip;
     let (mut ended, open): (Vec<_>, Vec<_>) = found
         .into_iter()
@@ -134,6 +141,7 @@ pub async fn erase_some(
             .len()
             .max(1),
     );
+
     let sizes: Vec<_> = ended
         .iter()
         .map(|(task, chunks, _)| (task.id, *chunks))
@@ -153,6 +161,7 @@ pub async fn erase_some(
         }
         None => {}
     }
+
     let delete = "DELETE FROM conversations WHERE id = ANY(?1)
         AND (SELECT 1 FROM turns WHERE conversation = conversations.id LIMIT 1) IS NULL
         AND (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL LIMIT 1) IS NULL RETURNING id, version";
@@ -162,6 +171,7 @@ pub async fn erase_some(
             .await?,
     )
     .await?;
+
     Ok((!is_done).then(|| ErasedTasks {
         erased,
         open: open.into_iter().map(|(task, ..)| task.id).collect(),
@@ -182,6 +192,7 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
         "task_logs",
         "answered_questions",
     ];
+
     for table in [
         "turns",
         "turn_parts",
@@ -196,6 +207,7 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
         sql.defer(&format!("DELETE FROM {table} WHERE task = ANY(?1)"), &ids)
             .await?;
     }
+
     for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
         // The name may be used again, and the id with it.
         record.links.conversation = None;
@@ -203,17 +215,21 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
         record.schedule = None;
         record.is_erased = true;
     }
+
     sql.defer(
         "UPDATE timeline SET message = NULL WHERE task = ANY(?1) AND message IS NOT NULL",
         &ids,
     )
     .await?;
-    // The tags and the amounts stay, or an end user could take their cost out of their organisation's sums.
+
+    // The tags and the amounts stay, or an end user could take their cost out of their
+    // organisation's sums.
     sql.defer(
         "UPDATE task_usage SET step = NULL WHERE task = ANY(?1)",
         &ids,
     )
     .await?;
+
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL,
         has_chunks = false, claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
     let row = |task: &Task| {

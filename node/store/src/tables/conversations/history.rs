@@ -1,4 +1,5 @@
-//! The turns of conversations, and their folded output. Reading a path costs the same however long it is.
+//! The turns of conversations, and their folded output. Reading a path costs the same however long
+//! it is.
 
 use std::sync::LazyLock;
 
@@ -61,6 +62,7 @@ pub(super) async fn entries(
             version: row.take()?,
         })
     };
+
     sql.many(
         &format!("SELECT {COLUMNS} FROM turns WHERE {condition}"),
         values,
@@ -96,6 +98,7 @@ pub(super) async fn find(
                 .await?
             }
         };
+
         if let Some(newest) = found
             .into_iter()
             .filter(|entry| entry.conversation == id)
@@ -104,11 +107,12 @@ pub(super) async fn find(
             return Ok(Some(newest));
         }
     }
+
     Ok(None)
 }
 
-/// The turn `?1` and at most `?2` before it, with their distance from it. A subquery is one lookup by key whatever the
-/// statistics say, which a join is not.
+/// The turn `?1` and at most `?2` before it, with their distance from it. A subquery is one lookup
+/// by key whatever the statistics say, which a join is not.
 const PATH: &str = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 0::bigint UNION ALL
     SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path WHERE id IS NOT NULL AND distance < ?2)";
 
@@ -121,8 +125,8 @@ async fn depth(sql: &Sql<'_>, conversation: ConversationId, task: TaskId) -> Res
         .depth)
 }
 
-/// How far `earlier` lies before the request's turn, which has the depth `total`. `NotFound` unless it is on that turn's
-/// path, or a cursor would lead a worker into other branches.
+/// How far `earlier` lies before the request's turn, which has the depth `total`. `NotFound` unless
+/// it is on that turn's path, or a cursor would lead a worker into other branches.
 async fn distance(
     sql: &Sql<'_>,
     request: &HistoryRequest,
@@ -160,6 +164,7 @@ pub(super) async fn path(
     if let Some(after) = request.window.after {
         total = total.min(distance(sql, request, depth, after).await?);
     }
+
     let newest = request.page.after.map_or(request.task, TaskId::from_bytes);
     let skipped = distance(sql, request, depth, newest).await?;
     let older = total.checked_sub(skipped + 1).ok_or(StoreError::NotFound)? as usize;
@@ -175,6 +180,7 @@ pub(super) async fn path(
             |row| Ok((row.take()?, row.take()?)),
         )
         .await?;
+
     let mut ids = Vec::new();
     let mut bytes = 0;
     for (id, size) in sizes.iter().take(request.page.limit) {
@@ -184,6 +190,7 @@ pub(super) async fn path(
         }
         ids.push(*id);
     }
+
     let next = sizes.get(ids.len()).map(|(id, _)| *id.as_bytes());
     Ok(Page {
         items: turns(sql, request, &ids).await?,
@@ -204,6 +211,7 @@ async fn turns(
         FROM tasks WHERE id = ANY(?1)",
         *WHOLE
     );
+
     let read = |row: &mut Row<'_>| {
         let mut task = read_task(row)?;
         let parts = row
@@ -212,16 +220,19 @@ async fn turns(
         let folded = parts
             .zip(row.take()?)
             .map(|(parts, last_seq)| Folded { parts, last_seq });
+
         // The substitute for a damaged record lacks this link.
         if let Some(record) = &mut task.queue {
             record.links.previous = row.take()?;
         }
+
         Ok(StoredTurn {
             task,
             folded,
             siblings: Vec::new(),
         })
     };
+
     let mut turns = sql
         .many(
             &list,
@@ -230,6 +241,7 @@ async fn turns(
         )
         .await?;
     turns.sort_by_cached_key(|turn| ids.iter().position(|id| *id == turn.task.id));
+
     let follows = |turn: &StoredTurn| {
         let previous = turn
             .task
@@ -240,12 +252,14 @@ async fn turns(
             *previous.as_bytes()
         })
     };
+
     let list = "SELECT coalesce(previous, conversation), task FROM turns WHERE coalesce(previous, conversation) = ANY(?1)";
     let wanted = [Value::Ids(turns.iter().map(follows).collect())];
     let mut siblings: Vec<([u8; 16], TaskId)> = sql
         .many(list, &wanted, |row| Ok((row.take()?, row.take()?)))
         .await?;
     siblings.sort_unstable();
+
     for turn in &mut turns {
         let own = follows(turn);
         turn.siblings = siblings
@@ -254,6 +268,7 @@ async fn turns(
             .map(|(_, task)| *task)
             .collect();
     }
+
     Ok(turns)
 }
 
@@ -282,8 +297,9 @@ const CHILD_FOLD_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Folds that are in memory at once.
 const FOLDED_AT_ONCE: usize = 64;
 
-/// Folds the ended tasks whose chunks are about to be dropped, if they are turns that nobody has read, or children whose text
-/// is their result or is relayed, while their parent is open or can be retried.
+/// Folds the ended tasks whose chunks are about to be dropped, if they are turns that nobody has
+/// read, or children whose text is their result or is relayed, while their parent is open or can be
+/// retried.
 pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
     let needed = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
@@ -292,6 +308,7 @@ pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
              AND (SELECT p.status FROM tasks p WHERE p.id = t.parent) <> 'completed')",
         *WITHOUT_INPUT
     );
+
     for tasks in sql
         .many(&needed, &[Value::ids(ids.iter().copied())], read_task)
         .await?
@@ -303,6 +320,7 @@ pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
         }
         sql.pipelined(folds).await?;
     }
+
     Ok(())
 }
 
@@ -315,6 +333,7 @@ async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
         }
         return save_fold(sql, id, &Folded::of_ended(fold, task)).await;
     }
+
     // Only the output of turns is bounded when it is written.
     let mut fold = Fold::default();
     let add = |chunk: &Chunk| {
@@ -323,6 +342,7 @@ async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
         }
     };
     streams::each_chunk(sql, id, add).await?;
+
     let is_relayed = task
         .queue
         .as_ref()
@@ -337,7 +357,8 @@ async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
 const INSTRUCTIONS_PASSED_MAX: usize = 400;
 
 pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option<Task>, Failure> {
-    // The text search only ends the walk early. A question may contain the same word, so the parsed record decides.
+    // The text search only ends the walk early. A question may contain the same word, so the parsed
+    // record decides.
     let query = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
         WHERE distance < ?2 AND (SELECT strpos(queue, 'is_instruction') FROM tasks WHERE tasks.id = path.id) > 0)
@@ -349,6 +370,7 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
             .is_none_or(|record| !record.is_instruction)
             .then_some(id))
     };
+
     match sql
         .many(query, &values![task, INSTRUCTIONS_PASSED_MAX], read)
         .await?
@@ -377,6 +399,7 @@ pub(super) async fn first_follower(
         "{PATH} SELECT id, (SELECT {IS_INSTRUCTION} OR strpos(queue, '\"is_follow_up\":true') > 0 FROM tasks WHERE tasks.id = path.id)
         FROM path WHERE id IS NOT NULL ORDER BY distance DESC"
     );
+
     let distance = head.depth.saturating_sub(own.position.depth);
     let path: Vec<(TaskId, bool)> = sql
         .many(&query, &values![head.task, distance], |row| {
@@ -386,6 +409,7 @@ pub(super) async fn first_follower(
     let [(beside, _), (first, _), ..] = path[..] else {
         return Ok(None);
     };
+
     let has_unrepeatable = path[1..]
         .iter()
         .any(|(_, is_unrepeatable)| *is_unrepeatable);

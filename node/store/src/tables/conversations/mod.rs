@@ -1,5 +1,5 @@
-//! Conversations. A conversation has no owner node: the lock of its row orders its turns, and is taken before their
-//! locks.
+//! Conversations. A conversation has no owner node: the lock of its row orders its turns, and is
+//! taken before their locks.
 
 pub mod batch;
 mod erasure;
@@ -65,7 +65,8 @@ static UPDATE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The open turns of `?1`, in an order in which each gets to run: the held ones that are not cancelled come last.
+/// The open turns of `?1`, in an order in which each gets to run: the held ones that are not
+/// cancelled come last.
 const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
     WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
 
@@ -164,6 +165,7 @@ async fn select(
         }
         found.push(conversation);
     }
+
     Ok(found)
 }
 
@@ -191,7 +193,8 @@ async fn list(
     owner: [u8; 16],
     request: &PageRequest,
 ) -> Result<Page<Conversation>, Failure> {
-    // `IS NOT TRUE`, because `= false` would let the planner choose the index of all conversations by age.
+    // `IS NOT TRUE`, because `= false` would let the planner choose the index of all conversations
+    // by age.
     let newest =
         "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
     let items = select(
@@ -200,6 +203,7 @@ async fn list(
         &values![owner, before(request), page_rows(request)],
     )
     .await?;
+
     let total = row_counts::of(sql, row_counts::CONVERSATIONS, &owner).await?;
     Ok(page(items, request.limit, total as u64, |conversation| {
         *conversation.last_turn.as_bytes()
@@ -212,7 +216,8 @@ async fn search(
     search: &TitleSearch,
     request: &PageRequest,
 ) -> Result<Page<Conversation>, Failure> {
-    // The two databases do not agree on the case of letters outside ASCII, so titles are compared here.
+    // The two databases do not agree on the case of letters outside ASCII, so titles are compared
+    // here.
     let titles = "SELECT id, last_turn, title FROM conversations
         WHERE owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
@@ -223,6 +228,7 @@ async fn search(
             read,
         )
         .await?;
+
     let searched = rows.iter().take(SEARCHED_MAX);
     let found = searched
         .filter(|(_, _, title)| search.finds(title))

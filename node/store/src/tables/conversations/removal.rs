@@ -1,4 +1,5 @@
-//! Changes the path of a conversation: takes one turn out, or lets turns follow the retry of their predecessor.
+//! Changes the path of a conversation: takes one turn out, or lets turns follow the retry of their
+//! predecessor.
 
 use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -68,7 +69,8 @@ async fn bypass(sql: &Sql<'_>, task: TaskId, previous: Option<TaskId>) -> Result
     Ok(())
 }
 
-/// Takes waiting instructions out of their branch, and appends each to the turn that is given with it.
+/// Takes waiting instructions out of their branch, and appends each to the turn that is given with
+/// it.
 pub(super) async fn carry(
     sql: &Sql<'_>,
     instructions: &[(TaskId, Position)],
@@ -90,6 +92,7 @@ pub(super) async fn carry(
         .await?;
         change_links(sql, *task, |links| links.previous = Some(previous.task)).await?;
     }
+
     let rows: Vec<_> = instructions
         .iter()
         .map(|(task, previous)| Vec::from(values![*task, previous.task, previous.depth + 1]))
@@ -104,7 +107,8 @@ pub(super) async fn carry(
 
 /// Makes `turn` follow `retry`, which has the same depth as the turn that it has followed so far.
 pub(super) async fn move_behind(sql: &Sql<'_>, turn: TaskId, retry: TaskId) -> Result<(), Failure> {
-    // These states lack what the retry will add. Without them, the next turn starts from the retry's state.
+    // These states lack what the retry will add. Without them, the next turn starts from the
+    // retry's state.
     change_from(sql, turn, "DELETE FROM turn_states").await?;
     sql.execute(
         "UPDATE turns SET previous = ?2 WHERE task = ?1",
@@ -132,6 +136,7 @@ async fn change_links(
     let Some(mut record) = reads::without_input(sql, task).await?.queue else {
         return Ok(());
     };
+
     change(&mut record.links);
     let update =
         "UPDATE tasks SET queue = ?2, conversation = ?3, updated_at = updated_at + 1 WHERE id = ?1";

@@ -1,4 +1,5 @@
-//! What turns keep for later ones. A row counts only once its turn has completed, and a new claim deletes the turn's rows.
+//! What turns keep for later ones. A row counts only once its turn has completed, and a new claim
+//! deletes the turn's rows.
 
 use muster_actors::ports::store::StateKey;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -11,7 +12,8 @@ use crate::sql::{Failure, Sql, values};
 use crate::state_rows::{COLUMNS, read};
 use crate::tables::tasks::reads;
 
-/// Whether the turn `path.id` has completed with a state of the name `?2`, for the agent `?3` or the owner `?4`.
+/// Whether the turn `path.id` has completed with a state of the name `?2`, for the agent `?3` or
+/// the owner `?4`.
 const HAS_STATE: &str =
     "coalesce((SELECT (SELECT status FROM tasks WHERE tasks.id = s.task) FROM turn_states s
     WHERE s.task = path.id AND name = ?2 AND (agent = ?3 OR owner = ?4)), '') = 'completed'";
@@ -35,6 +37,7 @@ pub(super) async fn chain_before(
             read,
         )
         .await?;
+
     for (place, stored) in chain.iter().enumerate() {
         if stored.delta.is_empty() || place == 0 && stored.base.is_some() {
             Damage::of("turn_states", stored.task).report();
@@ -55,6 +58,7 @@ pub(super) async fn keep(
         &values![*task],
     )
     .await?;
+
     if let Err(refusal) = check_worker(
         &reads::without_input(sql, *task).await?,
         keeper.agent,
@@ -62,6 +66,7 @@ pub(super) async fn keep(
     ) {
         return Ok(Err(refusal));
     }
+
     let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
     if sql.count(others, &values![*task, name]).await? >= NAMES_MAX {
         let message = format!(
@@ -73,6 +78,7 @@ pub(super) async fn keep(
             message,
         )));
     }
+
     let insert = format!(
         "INSERT INTO turn_states (name, agent, owner, {COLUMNS}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)
         ON CONFLICT (task, name) DO UPDATE SET agent = ?2, owner = ?3, number = ?5, base = ?6, checksum = ?7, delta = ?8"
@@ -83,6 +89,7 @@ pub(super) async fn keep(
         delta,
         ..
     } = state;
+
     let checksum = crc32fast::hash(delta);
     sql.execute(
         &insert,

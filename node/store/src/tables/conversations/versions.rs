@@ -1,6 +1,8 @@
-//! Keeps the last versions of deleted conversations, so that one with the same name does not use them again.
+//! Keeps the last versions of deleted conversations, so that one with the same name does not use
+//! them again.
 //!
-//! A row stands for all ids with the same first two bytes. So the table is bounded, and says nothing about any user.
+//! A row stands for all ids with the same first two bytes. So the table is bounded, and says
+//! nothing about any user.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,6 +24,7 @@ pub async fn note_deleted(
         let kept = highest.entry(bucket(id)).or_insert(version);
         *kept = version.max(*kept);
     }
+
     let raise = "INSERT INTO deleted_versions (bucket, version) VALUES (?1, ?2)
         ON CONFLICT (bucket) DO UPDATE SET version = greatest(deleted_versions.version, excluded.version)";
     let rows: Vec<_> = highest

@@ -19,7 +19,8 @@ const REASSIGNED: [&str; 4] = [
     "UPDATE hirings SET agent = ?3, agent_did = '' WHERE id = ANY(ARRAY(SELECT id FROM hirings WHERE agent = ANY(?1) LIMIT ?2))",
     "UPDATE handoffs SET to_agent = ?3, reason = NULL WHERE message = ANY(ARRAY(
         SELECT message FROM handoffs WHERE to_agent = ANY(?1) LIMIT ?2))",
-    // A node that has missed the revocation finds it here. They expire like other revoked credentials.
+    // A node that has missed the revocation finds it here. They expire like other revoked
+    // credentials.
     "UPDATE credentials SET agent = ?3, user_id = NULL, label = NULL, revoked_at = coalesce(revoked_at, created_at)
         WHERE id = ANY(ARRAY(SELECT id FROM credentials WHERE agent = ANY(?1) OR user_id = ANY(?1) LIMIT ?2))",
 ];
@@ -31,6 +32,7 @@ pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Tas
             *WITHOUT_INPUT
         )
     });
+
     sql.many(
         &format!("{given} UNION ALL {taken} LIMIT {ROWS_MAX}"),
         &list(accounts),
@@ -49,6 +51,7 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
             return Ok(true);
         }
     }
+
     close_apps_to_end_users(sql, accounts).await?;
     messages::keep_last_seq(sql).await?;
     for (table, rule) in catalog::erasure_rules() {
@@ -63,7 +66,9 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
             return Ok(true);
         }
     }
-    // Another node may have taken some of the same rows, so only a transaction that finds none shows the end.
+
+    // Another node may have taken some of the same rows, so only a transaction that finds none
+    // shows the end.
     Ok(changed > 0)
 }
 
@@ -92,6 +97,7 @@ async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<
             .await?;
         }
     }
+
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! The money of accounts that are erased. The ledger keeps its entries, without the text that users gave them.
+//! The money of accounts that are erased. The ledger keeps its entries, without the text that users
+//! gave them.
 
 use muster_actors::ports::store::erasure::{AccountId, NAMED_MAX, Unsettled};
 use muster_protocol::base::ids::LedgerEntryId;
@@ -47,7 +48,8 @@ pub async fn entries_after(
     .await
 }
 
-/// An operation's name repeats its reference. Entries of other kinds are named after a task or a channel.
+/// An operation's name repeats its reference. Entries of other kinds are named after a task or a
+/// channel.
 pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Result<(), Failure> {
     let named = "SELECT id FROM ledger_entries WHERE id = ANY(?1) AND kind IN ('credit', 'debit', 'transfer', 'reward')";
     let named = sql
@@ -64,6 +66,7 @@ pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Resul
         &rows,
     )
     .await?;
+
     sql.execute(
         "DELETE FROM deliveries WHERE subject = ANY(?1)",
         &list(&named),

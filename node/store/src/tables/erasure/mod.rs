@@ -1,5 +1,6 @@
-//! Deletes tasks, agents and users with all that belongs to them. Each transaction is small and may be repeated, and the
-//! record itself goes last, so an erasure that was cut short can be taken up again.
+//! Deletes tasks, agents and users with all that belongs to them. Each transaction is small and may
+//! be repeated, and the record itself goes last, so an erasure that was cut short can be taken up
+//! again.
 
 mod accounts;
 mod ledger;
@@ -23,7 +24,8 @@ use crate::{Database, SqlStore};
 
 /// Rows that one transaction changes.
 const ROWS_MAX: usize = 200;
-/// On PostgreSQL no other write waits for a batch of retention, and each of its statements is a round trip.
+/// On PostgreSQL no other write waits for a batch of retention, and each of its statements is a
+/// round trip.
 const POSTGRES_TASKS_MIN: usize = 256;
 
 #[async_trait]
@@ -48,9 +50,11 @@ impl ErasureStore for SqlStore {
             )
             .await))
             .await?;
+
         let Some((last, _)) = found.last().copied() else {
             return Ok(None);
         };
+
         let due: Vec<TaskId> = found
             .iter()
             .filter(|(_, is_due)| *is_due)
@@ -64,6 +68,7 @@ impl ErasureStore for SqlStore {
                 next: last,
             }));
         }
+
         let (deleted, is_all) = self
             .write(transaction!(|sql| tasks::delete_unlocked(sql, &due).await))
             .await?;
@@ -152,6 +157,7 @@ impl ErasureStore for SqlStore {
             let Some(last) = entries.last() else {
                 return Ok(());
             };
+
             after = *last.as_bytes();
             self.write(transaction!(
                 |sql| ledger::erase_references(sql, &entries).await

@@ -73,10 +73,12 @@ pub async fn begin(
             _ = agents::agent(sql, *agent).await?
         }
     }
+
     let accounts = accounts(sql, subject).await?;
     if let Some(unsettled) = ledger::unsettled(sql, &accounts).await? {
         return Ok(Err(unsettled));
     }
+
     sql.execute(
         "INSERT INTO erasures (kind, id, name) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING",
         &key(subject),
@@ -96,12 +98,14 @@ async fn stop(
     let transfer = "UPDATE hosted_classes SET owner = coalesce((SELECT a.owner FROM agents a WHERE a.id = hosted_classes.owner), owner)
         WHERE owner = ANY(?1)";
     sql.execute(transfer, &values[..1]).await?;
+
     for stop in [
         "UPDATE users SET suspended_at = coalesce(suspended_at, ?2) WHERE id = ANY(?1)",
         "UPDATE agents SET status = 'banned', status_before = NULL, updated_at = greatest(?2, updated_at + 1) WHERE id = ANY(?1)",
     ] {
         sql.execute(stop, &values).await?;
     }
+
     let revoke = "UPDATE credentials SET revoked_at = ?2 WHERE (agent = ANY(?1) OR user_id = ANY(?1)) AND revoked_at IS NULL RETURNING id";
     let mut ended: Vec<CredentialId> = sql.many(revoke, &values, |row| row.take()).await?;
     let app_keys = "SELECT id FROM app_keys WHERE revoked_at IS NULL AND app = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))";

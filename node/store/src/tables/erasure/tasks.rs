@@ -21,7 +21,8 @@ use crate::tables::{files, idempotency, messages};
 
 /// Tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
-/// A transaction deletes this many chunks, or KiB of documents, for each task that it is given; `WEIGHT_MIN` at least.
+/// A transaction deletes this many chunks, or KiB of documents, for each task that it is given;
+/// `WEIGHT_MIN` at least.
 const WEIGHT_PER_TASK: usize = 64;
 const WEIGHT_MIN: usize = 1_000;
 /// The size of the input, output, step records and events of a row of `tasks`.
@@ -29,9 +30,9 @@ pub const DOCUMENT_KIB: &str = "(octet_length(input) + coalesce(octet_length(out
     + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
     + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)";
 
-/// The next tasks that ended before the cutoff, and whether each may go now. A task stays while one of its
-/// ancestors, or a retry of it or of them, is open or can still be retried. It also stays while one of its cleanups is open,
-/// because that reads its outcome.
+/// The next tasks that ended before the cutoff, and whether each may go now. A task stays while one
+/// of its ancestors, or a retry of it or of them, is open or can still be retried. It also stays
+/// while one of its cleanups is open, because that reads its outcome.
 pub async fn expired(
     sql: &Sql<'_>,
     ended_before: Timestamp,
@@ -52,6 +53,7 @@ pub async fn expired(
                 WHERE (SELECT a.ended_at IS NULL OR a.status <> 'completed' AND a.ended_at >= ?1 FROM tasks a WHERE a.id = later.id)))
         FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
             AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
+
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), row.take()?));
     sql.many(query, &values![ended_before, after.0, after.1, limit], read)
         .await
@@ -87,7 +89,8 @@ async fn find(
     condition: &str,
     values: &[Value<'_>],
 ) -> Result<Vec<SelectedTask>, Failure> {
-    // In a damaged store a turn may outlive its conversation, whose deletion would then be asked for without end.
+    // In a damaged store a turn may outlive its conversation, whose deletion would then be asked
+    // for without end.
     let query = format!(
         "SELECT id, ended_at IS NULL, (SELECT c.id FROM conversations c WHERE c.id = tasks.conversation AND tasks.parent IS NULL) AS turn_of
         FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
@@ -123,7 +126,8 @@ async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<Select
     }
 }
 
-/// Erases some of the selected tasks or their descendants, or says what has to happen first. `None` once none is left.
+/// Erases some of the selected tasks or their descendants, or says what has to happen first. `None`
+/// once none is left.
 pub async fn erase_some(
     sql: &Sql<'_>,
     selection: &TaskSelection,
@@ -135,11 +139,13 @@ pub async fn erase_some(
     if let Some(conversation) = generation.iter().find_map(|task| task.turn_of) {
         return Ok(Some(TaskBatch::InConversation(conversation)));
     }
+
     if let TaskSelection::OfClients(clients) = selection
         && transfer_children(sql, &generation, clients).await? > 0
     {
         return Ok(Some(TaskBatch::Deleted(Vec::new())));
     }
+
     let mut leaves = Vec::new();
     while !generation.is_empty() {
         let open: Vec<TaskId> = generation
@@ -153,6 +159,7 @@ pub async fn erase_some(
         leaves = generation.iter().map(|task| task.id).collect();
         generation = find(sql, "parent = ANY(?1) ORDER BY parent, id", &list(&leaves)).await?;
     }
+
     sql.execute("DELETE FROM turns WHERE task = ANY(?1)", &list(&leaves))
         .await?;
     Ok(Some(TaskBatch::Deleted(
@@ -160,7 +167,8 @@ pub async fn erase_some(
     )))
 }
 
-/// The children that a worker made for another client's task are part of that task, and become that client's.
+/// The children that a worker made for another client's task are part of that task, and become that
+/// client's.
 async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],
@@ -178,7 +186,8 @@ async fn transfer_children(
     .await
 }
 
-/// Erases what repeats the content of these locked tasks, and releases their files. No later erasure could find either.
+/// Erases what repeats the content of these locked tasks, and releases their files. No later
+/// erasure could find either.
 pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     files::deletion::release(sql, tasks).await?;
     let ids = list(tasks);
@@ -194,6 +203,7 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
         sql.execute("DELETE FROM messages WHERE id = ANY(?1)", &list(&handoffs))
             .await?;
     }
+
     let mut subjects: Vec<[u8; 16]> = sql
         .many("SELECT id FROM hirings WHERE task = ANY(?1)", &ids, |row| {
             row.take()
@@ -206,7 +216,8 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
     erase_older_deliveries(sql, tasks).await
 }
 
-/// A cancellation is still delivered, without content, because it may be the only way to release what the task has booked.
+/// A cancellation is still delivered, without content, because it may be the only way to release
+/// what the task has booked.
 async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     let values = values![
         Value::ids(tasks.iter().copied()),
@@ -217,6 +228,7 @@ async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
         &values,
     )
     .await?;
+
     let read = |row: &mut Row<'_>| {
         let id: [u8; 16] = row.take()?;
         let data = row
@@ -237,7 +249,8 @@ async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
         .map(drop)
 }
 
-/// Deliveries that an older node has queued have no subject, so their data is searched for these ids.
+/// Deliveries that an older node has queued have no subject, so their data is searched for these
+/// ids.
 pub async fn erase_older_deliveries(
     sql: &Sql<'_>,
     ids: &[impl ToString + Sync],
@@ -267,7 +280,8 @@ pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     .await
 }
 
-/// Like [`lock`], without the tasks that another transaction has locked. Returns those that it has locked.
+/// Like [`lock`], without the tasks that another transaction has locked. Returns those that it has
+/// locked.
 pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskId>, Failure> {
     const TASKS: Lockable = Lockable {
         table: "tasks",
@@ -292,7 +306,8 @@ pub async fn delete_unlocked(
     Box::pin(delete(sql, &try_lock(sql, tasks.to_vec()).await?)).await
 }
 
-/// Deletes as many of these ended, childless tasks as suit one transaction. Also returns whether that was all of them.
+/// Deletes as many of these ended, childless tasks as suit one transaction. Also returns whether
+/// that was all of them.
 pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
     lock(sql, tasks).await?;
     let weighed = format!(
@@ -309,6 +324,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
             row.take()?,
         ))
     };
+
     let found: Vec<(DeletedTask, bool, usize)> = sql.many(&weighed, &list(tasks), read).await?;
     let count = found.len();
     let mut room = WEIGHT_MIN.max(tasks.len() * WEIGHT_PER_TASK);
@@ -324,6 +340,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
         room = room.saturating_sub(weight);
         deleted.push(task);
     }
+
     let ids: Vec<TaskId> = deleted.iter().map(|task| task.id).collect();
     pending::require_deletable(sql, &ids, u64::MAX).await?;
     erase_copies(sql, &ids).await?;
@@ -342,11 +359,13 @@ async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> 
     ] {
         sql.defer(unlink, tasks).await?;
     }
+
     for (table, rule) in catalog::erasure_rules() {
         if let Erased::WithTask(condition) = rule {
             sql.defer(&format!("DELETE FROM {table} WHERE {condition}"), tasks)
                 .await?;
         }
     }
+
     Ok(())
 }

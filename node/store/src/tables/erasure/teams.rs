@@ -12,8 +12,8 @@ use crate::tables::{idempotency, teams};
 /// Each may have many search terms.
 const ENTRIES_MAX: usize = 20;
 
-/// Removes these agents from one team, and all members if one of them owns it. Returns who is out of which team; nobody
-/// once there is no such team.
+/// Removes these agents from one team, and all members if one of them owns it. Returns who is out
+/// of which team; nobody once there is no such team.
 pub async fn leave_some(
     sql: &Sql<'_>,
     agents: &[AccountId],
@@ -21,6 +21,7 @@ pub async fn leave_some(
     let Some((id, agent)) = next_team(sql, agents).await? else {
         return Ok(Vec::new());
     };
+
     let mut team: Team = sql
         .one(
             "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
@@ -28,11 +29,13 @@ pub async fn leave_some(
             |row| row.document(),
         )
         .await?;
+
     let mut removed = vec![agent];
     if team.owner == agent {
         removed.append(&mut team.members);
         idempotency::erase_responses(sql, &[*team.id.as_bytes()], usize::MAX).await?;
     }
+
     team.members.retain(|member| *member != agent);
     team.votes.retain(|vote| !removed.contains(&vote.opened_by));
     team.version += 1;
@@ -41,7 +44,8 @@ pub async fn leave_some(
     Ok(removed.into_iter().map(|member| (id, member)).collect())
 }
 
-/// A team in which one of these agents is a member, has an entry or has opened a vote, and that agent.
+/// A team in which one of these agents is a member, has an entry or has opened a vote, and that
+/// agent.
 async fn next_team(
     sql: &Sql<'_>,
     agents: &[AccountId],
@@ -52,6 +56,7 @@ async fn next_team(
     if let Some(found) = sql.optional(indexed, &list(agents), read).await? {
         return Ok(Some(found));
     }
+
     // Quotes in users' text are escaped, so only the field matches.
     let row = |agent: AgentId| Vec::from(values![agent, format!(r#"%"opened_by":"{agent}"%"#)]);
     let rows: Vec<_> = agents
@@ -77,6 +82,7 @@ async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(
         &values![team, entries],
     )
     .await?;
+
     let bytes: i64 = deleted.iter().map(|(_, bytes)| bytes).sum();
     teams::add(sql, team, -whole(deleted.len()), -bytes)
         .await

@@ -14,6 +14,7 @@ fn entries_go_to_minute_hour_and_day_under_a_bounded_number_of_names() {
             ..Figures::default()
         },
     };
+
     let entries: Vec<Entry> = (0..2 * CAPABILITIES_MAX).map(entry).collect();
     let rows = spread(&entries, HashMap::new());
     let of = |interval: Interval| {
@@ -22,6 +23,7 @@ fn entries_go_to_minute_hour_and_day_under_a_bounded_number_of_names() {
             .filter(move |((_, length, _, _), _)| *length == span(interval));
         rows.map(|(_, figures)| figures.chunks).collect::<Vec<_>>()
     };
+
     for interval in Interval::ALL {
         assert_eq!(of(*interval).len(), CAPABILITIES_MAX + 1, "{interval:?}");
         assert_eq!(
@@ -30,6 +32,7 @@ fn entries_go_to_minute_hour_and_day_under_a_bounded_number_of_names() {
             "{interval:?}"
         );
     }
+
     let known = BTreeSet::from(["c1".to_owned()]);
     let again = spread(
         &entries[1..2],

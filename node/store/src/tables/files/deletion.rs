@@ -26,6 +26,7 @@ pub async fn release(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     if files.is_empty() {
         return Ok(());
     }
+
     // A file that was uploaded again is about to be attached again.
     let release = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
     sql.execute(release, &[Value::ids(files), AT_ONCE.into()])
@@ -65,6 +66,7 @@ pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, 
             ("client = ANY(?1)", vec![Value::Ids(clients.clone())])
         }
     };
+
     sql.execute(
         &format!("UPDATE files SET state = 'discarded', due_at = {AT_ONCE} WHERE {condition}"),
         &asked,
@@ -78,7 +80,8 @@ pub async fn released(
     now: Timestamp,
     limit: usize,
 ) -> Result<Vec<FileId>, Failure> {
-    // Twice the time, since another node's clock may be ahead. `coalesce` keeps the planner from reading all files of a client.
+    // Twice the time, since another node's clock may be ahead. `coalesce` keeps the planner from
+    // reading all files of a client.
     let query = format!(
         "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?2 AND coalesce(client, id) = ANY(?1)
             AND (due_at = {AT_ONCE} OR state = 'discarded') ORDER BY due_at LIMIT ?3"
@@ -109,6 +112,7 @@ pub async fn review(
             read_due,
         )
         .await?;
+
     let ready = [
         Value::ids(
             found
@@ -118,6 +122,7 @@ pub async fn review(
         ),
         now.into(),
     ];
+
     sql.defer(
         &format!(
             "DELETE FROM task_files WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {HAS_TASK}"
@@ -125,6 +130,7 @@ pub async fn review(
         &ready,
     )
     .await?;
+
     let holders = format!(
         "SELECT id, (SELECT 1 FROM task_files WHERE file = files.id AND {HAS_TASK} LIMIT 1) IS NOT NULL,
              (SELECT max(stored_by) FROM task_files WHERE file = files.id AND NOT {HAS_TASK}) FROM files WHERE id = ANY(?1)"
@@ -137,6 +143,7 @@ pub async fn review(
     let holders: HashMap<FileId, (bool, Option<Timestamp>)> = holders.into_iter().collect();
     let mut kept = Vec::new();
     let mut discarded = Vec::new();
+
     for (file, _, kept_until) in found {
         match holders.get(&file.id).copied() {
             Some((true, next) | (_, next @ Some(_))) => {
@@ -146,6 +153,7 @@ pub async fn review(
             _ => discarded.push(file),
         }
     }
+
     sql.defer_each("UPDATE files SET due_at = ?2 WHERE id IN (?1)", &kept)
         .await?;
     let asked = [
@@ -170,12 +178,14 @@ pub async fn delete_some(sql: &Sql<'_>, ids: &[FileId]) -> Result<bool, Failure>
     if ids.is_empty() {
         return Ok(true);
     }
+
     let pieces_max = PIECES_MAX * ids.len();
     let asked = [Value::ids(ids), pieces_max.into()];
     let some = "DELETE FROM file_pieces WHERE ctid = ANY(ARRAY(SELECT ctid FROM file_pieces WHERE file = ANY(?1) LIMIT ?2))";
     if sql.execute(some, &asked).await? == pieces_max {
         return Ok(false);
     }
+
     sql.defer("DELETE FROM task_files WHERE file = ANY(?1)", &asked[..1])
         .await?;
     sql.defer("DELETE FROM files WHERE id = ANY(?1)", &asked[..1])

@@ -55,6 +55,7 @@ async fn is_party(sql: &Sql<'_>, file: FileId, party: &FileParty) -> Result<bool
             values![file, *agent, name].into(),
         ),
     };
+
     let query = format!(
         "{HOLDERS} EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.id, t.parent, t.root) AND {condition}) LIMIT 1"
     );
@@ -91,18 +92,21 @@ pub async fn attach(
         "SELECT {COLUMNS} FROM files WHERE id = ANY(?1) AND state = 'ready' ORDER BY id FOR UPDATE"
     );
     let found = sql.many(&lock, std::slice::from_ref(&ids), read).await?;
+
     for id in files {
         match found.iter().find(|file| file.id == *id) {
             Some(file) if may_read(sql, file, reader).await? => {}
             _ => return Ok(Some(*id)),
         }
     }
+
     let others = "SELECT count(*) FROM task_files WHERE task = ?1 AND file <> ALL(?2)";
     if sql.count(others, &[(*task).into(), ids.clone()]).await? + files.len() as u64
         > *count_max as u64
     {
         return Err(StoreError::LimitReached.into());
     }
+
     let insert =
         "INSERT INTO task_files (task, file, stored_by) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING";
     let rows: Vec<_> = files
@@ -110,6 +114,7 @@ pub async fn attach(
         .map(|file| Vec::from(values![*task, *file, *stored_by]))
         .collect();
     sql.each(insert, &rows).await?;
+
     // The review then removes the rows of tasks that were never stored.
     let mark = "UPDATE files SET is_attached = true, due_at = CASE WHEN due_at < ?2 THEN due_at ELSE ?2 END WHERE id = ANY(?1)";
     sql.execute(mark, &[ids, (*stored_by).into()])

@@ -17,6 +17,7 @@ fn read(row: &mut Row<'_>) -> Result<AgentClass, Failure> {
         (true, false) => Access::Credential,
         (true, true) => Access::Owner,
     };
+
     let access_min = match row.take::<i64>()? {
         0 => Access::Anyone,
         1 => Access::Credential,
@@ -66,6 +67,7 @@ pub async fn claim(
     {
         return Err(StoreError::LimitReached.into());
     }
+
     let mut class = one(sql, name).await?.ok_or(StoreError::NotFound)?;
     if class.access != access && owners.contains(&class.owner) {
         let change =
@@ -77,6 +79,7 @@ pub async fn claim(
         .await?;
         class.access = access;
     }
+
     Ok(class)
 }
 
@@ -112,6 +115,7 @@ pub async fn purge(sql: &Sql<'_>, name: &str, rows_max: usize) -> Result<usize, 
             return Ok(purged);
         }
     }
+
     sql.execute(
         "DELETE FROM hosted_classes WHERE class = ?1",
         &values![name],

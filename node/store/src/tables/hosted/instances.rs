@@ -1,4 +1,5 @@
-//! States and databases of hosted agents. Every write first locks the instance's row and checks its epoch.
+//! States and databases of hosted agents. Every write first locks the instance's row and checks its
+//! epoch.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::json::Json;
@@ -12,7 +13,8 @@ use crate::sql::{Failure, Row, Sql, values};
 
 const OF_IT: &str = "class = ?1 AND name = ?2";
 
-/// The new epoch is at least the current time, so it rises even if the instance was deleted in between.
+/// The new epoch is at least the current time, so it rises even if the instance was deleted in
+/// between.
 pub async fn claim(
     sql: &Sql<'_>,
     key: &Key,
@@ -29,9 +31,11 @@ pub async fn claim(
             Ok((row.take()?, read_state(row)?, row.take()?))
         })
         .await?;
+
     let Some((epoch, state, size)) = known else {
         return create(sql, key, now, most).await;
     };
+
     let mut pages = Pages {
         size,
         ..Pages::default()
@@ -39,12 +43,14 @@ pub async fn claim(
     if size > 0 {
         pages.put.extend(all_pages(sql, key).await?);
     }
+
     let has_timers = sql
         .exists(
             &format!("SELECT 1 FROM hosted_timers WHERE {OF_IT} LIMIT 1"),
             &values![class, name],
         )
         .await?;
+
     Ok(Claimed {
         epoch,
         state,
@@ -80,11 +86,13 @@ async fn create(sql: &Sql<'_>, key: &Key, now: Timestamp, most: usize) -> Result
     {
         return Err(StoreError::Conflict.into());
     }
+
     let count =
         "UPDATE hosted_classes SET instances = instances + 1 WHERE class = ?1 AND instances < ?2";
     if sql.execute(count, &values![&*key.class, most]).await? == 0 {
         return Err(StoreError::LimitReached.into());
     }
+
     Ok(Claimed {
         epoch: now.unix_ms_unsigned(),
         ..Claimed::default()
@@ -107,7 +115,8 @@ pub async fn state(sql: &Sql<'_>, key: &Key) -> Result<Option<(u64, Option<Json>
     .await
 }
 
-/// A damaged state fails its instance. A host could not read the frame with that state, and would lose its other instances.
+/// A damaged state fails its instance. A host could not read the frame with that state, and would
+/// lose its other instances.
 fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
     let cell = row.cell()?;
     if !cell.bytes().is_empty() && !is_json(cell.bytes()) {
@@ -156,9 +165,11 @@ pub async fn save<'a>(
     {
         return Err(StoreError::Fenced.into());
     }
+
     let Some(pages) = &change.pages else {
         return Ok(());
     };
+
     sql.execute(
         &format!("DELETE FROM hosted_pages WHERE {OF_IT} AND number >= ?3"),
         &values![class, name, pages.size],
@@ -204,6 +215,7 @@ pub async fn remove(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
     {
         return Err(StoreError::NotFound.into());
     }
+
     for table in ["hosted_pages", "hosted_timers"] {
         sql.execute(
             &format!("DELETE FROM {table} WHERE {OF_IT}"),
@@ -211,6 +223,7 @@ pub async fn remove(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
         )
         .await?;
     }
+
     discount(sql, key).await
 }
 

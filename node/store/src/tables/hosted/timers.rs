@@ -36,6 +36,7 @@ pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result
             return Ok(known);
         }
     }
+
     let replaced = "SELECT 1 FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3";
     if row_counts::of(
         sql,
@@ -50,6 +51,7 @@ pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result
     {
         return Err(StoreError::LimitReached.into());
     }
+
     let timer = &set.timer;
     let insert = "INSERT INTO hosted_timers (class, name, id, at, number, wakes_at, likeness, body)
         VALUES (?1, ?2, ?3, ?4, ?5, ?4, ?6, ?7)
@@ -142,6 +144,7 @@ pub async fn take(
         let number = row.take()?;
         Ok(read_timer(row)?.map(|timer| DueTimer { key, number, timer }))
     };
+
     Ok(sql
         .many(&take, &values, read)
         .await?
@@ -193,5 +196,6 @@ pub async fn end(sql: &Sql<'_>, taken: &DueTimer, next: Option<&Timer>) -> Resul
             "DELETE FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4";
         sql.execute(drop, &values![class, name, id, number]).await?;
     }
+
     Ok(())
 }

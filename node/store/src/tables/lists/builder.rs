@@ -1,10 +1,12 @@
 //! Builds the statements of a list.
 //!
-//! A row belongs to a list through one of its *sides*, such as its client or its provider, and each side has an index in list
-//! order. A page reads at most one page of ids for each side, agent and status, and then the rows of the newest.
+//! A row belongs to a list through one of its *sides*, such as its client or its provider, and each
+//! side has an index in list order. A page reads at most one page of ids for each side, agent and
+//! status, and then the rows of the newest.
 //!
-//! A filter with an index of its own may be much rarer than the side, or much more common. So a *walk* alternates between the
-//! indexes, and jumps in each to the newest id that the one before allows. It takes as many steps as the rarest has entries.
+//! A filter with an index of its own may be much rarer than the side, or much more common. So a
+//! *walk* alternates between the indexes, and jumps in each to the newest id that the one before
+//! allows. It takes as many steps as the rarest has entries.
 
 use muster_actors::ports::store::COUNTED_MAX;
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -30,7 +32,8 @@ struct Side {
     whose: String,
     /// Whether `whose` is a user and the column holds that user's agents.
     is_through_agents: bool,
-    /// Excludes the rows of the side before. A page does without, or it would pass over all of those.
+    /// Excludes the rows of the side before. A page does without, or it would pass over all of
+    /// those.
     distinct: String,
 }
 
@@ -110,7 +113,8 @@ impl Builder {
         self.range.push_str(&format!(" AND {bound}"));
     }
 
-    /// Keeps the rows with one of these statuses. They are part of the text, so that no plan is made for another status.
+    /// Keeps the rows with one of these statuses. They are part of the text, so that no plan is
+    /// made for another status.
     pub fn statuses(&mut self, wanted: &[&'static str]) {
         self.statuses
             .get_or_insert_with(|| wanted.to_vec())
@@ -136,7 +140,8 @@ impl Builder {
         self.add_sides(&whose, &[(column, false)], "");
     }
 
-    /// Rows must have one of these sides. `distinct` excludes the rows of the first from the second.
+    /// Rows must have one of these sides. `distinct` excludes the rows of the first from the
+    /// second.
     fn add_sides(&mut self, whose: &str, columns: &[(&'static str, bool)], distinct: &str) {
         let side = |(&(column, is_through_agents), distinct)| Side {
             column,
@@ -144,6 +149,7 @@ impl Builder {
             is_through_agents,
             distinct,
         };
+
         let mut sides: Vec<Side> = columns
             .iter()
             .zip([String::new(), format!(" AND {distinct}")])
@@ -153,6 +159,7 @@ impl Builder {
         if self.sides.is_empty() || !is_direct(&sides) && is_direct(&self.sides) {
             std::mem::swap(&mut self.sides, &mut sides);
         }
+
         if self.second_sides.is_empty() && self.order == "id" && is_direct(&sides) {
             self.second_sides = sides;
         } else if !sides.is_empty() {
@@ -195,6 +202,7 @@ impl Builder {
         let Some(user) = user.map(|user| self.value(user)) else {
             return;
         };
+
         let is_first = format!(
             "SELECT 1 FROM agents AS first WHERE first.id = {one} AND first.owner = {user}"
         );
@@ -205,8 +213,9 @@ impl Builder {
         );
     }
 
-    /// The condition that `column` has a value, and the order of its entries from the newest. With a plain `=`, PostgreSQL
-    /// would read the primary key backwards whenever it takes the value for a common one.
+    /// The condition that `column` has a value, and the order of its entries from the newest. With
+    /// a plain `=`, PostgreSQL would read the primary key backwards whenever it takes the value for
+    /// a common one.
     fn newest(&self, column: &str, value: &str, id: &str) -> (String, String) {
         match self.dialect {
             Dialect::Sqlite => (format!("{column} = {value}"), format!("{id} DESC")),
@@ -242,6 +251,7 @@ impl Builder {
                 }
             }
         };
+
         // SQLite uses a partial index only if the query repeats its condition.
         condition.push_str(match status.filter(|_| side.is_none()) {
             Some("failed" | "cancelled") => " AND status IN ('failed', 'cancelled')",
@@ -260,6 +270,7 @@ impl Builder {
             conditions,
             ..
         } = self;
+
         let (index, order) = self.index_of(part);
         let more = part.second.map_or(more.to_owned(), |second| {
             format!("{more} AND {}", second.condition())
@@ -275,6 +286,7 @@ impl Builder {
                 .map(|bound| format!(" AND {key} < {bound}"))
                 .unwrap_or_default()
         };
+
         if walked.is_empty() || self.is_narrow {
             // PostgreSQL refuses a statement that does not use all of its parameters.
             let unused = self
@@ -284,7 +296,9 @@ impl Builder {
             let more = unused.fold(more, |more, (_, value)| {
                 format!("{more} AND {value} IS NOT NULL")
             });
-            // The order only serves to choose an index for a count. Most rows are completed, so any order finds those at once.
+
+            // The order only serves to choose an index for a count. Most rows are completed, so any
+            // order finds those at once.
             let is_most_rows =
                 part.side.is_none() && part.status == Some("completed") && self.range.is_empty();
             let order = if below.is_none() && is_most_rows {
@@ -292,11 +306,13 @@ impl Builder {
             } else {
                 format!("ORDER BY {order}")
             };
+
             return format!(
                 "SELECT id, {key} AS place FROM {table} WHERE {index}{more}{conditions}{} {order} LIMIT {limit}",
                 before(below)
             );
         }
+
         let step = |bound: Option<&str>| {
             let first = format!(
                 "(SELECT id FROM {table} WHERE {index}{} ORDER BY {order} LIMIT 1)",
@@ -310,8 +326,9 @@ impl Builder {
                 format!("(SELECT {id} FROM {table} WHERE {condition} AND {id} <= {at_most} ORDER BY {order} LIMIT 1)")
             })
         };
-        // As a column, the conditions cannot make a planner look the row up by anything but its key. Without NOT MATERIALIZED,
-        // SQLite would walk to the end before it applies the limit.
+
+        // As a column, the conditions cannot make a planner look the row up by anything but its
+        // key. Without NOT MATERIALIZED, SQLite would walk to the end before it applies the limit.
         format!(
             "SELECT * FROM (WITH RECURSIVE walk (reached) AS NOT MATERIALIZED
                  (SELECT {} UNION ALL SELECT {} FROM walk WHERE reached IS NOT NULL)
@@ -329,6 +346,7 @@ impl Builder {
         let Some(Side { whose, .. }) = part.side.filter(|side| side.is_through_agents) else {
             return format!("SELECT * FROM ({ids}) AS side");
         };
+
         let own = format!("(SELECT id AS own_id FROM agents WHERE owner = {whose}) AS own");
         match self.dialect {
             Dialect::Postgres => {
@@ -358,6 +376,7 @@ impl Builder {
                 }));
             }
         }
+
         parts
     }
 
@@ -375,6 +394,7 @@ impl Builder {
                 .collect();
             self.ids_of_all(*part, &distinct, None, &COUNTED_MAX.to_string())
         });
+
         let listed = parts
             .iter()
             .map(|part| self.ids_of_all(*part, "", Some(&after), &most));

@@ -110,7 +110,9 @@ impl TaskList {
                 selection::has_tag("tasks", name, value, &mut |value| list.value(value));
             list.and(&condition);
         }
-        // The subquery hides the value from PostgreSQL's planner. For a short period, it would read and sort all users' tasks.
+
+        // The subquery hides the value from PostgreSQL's planner. For a short period, it would read
+        // and sort all users' tasks.
         for bound in selection::bounds("id", selection, &mut |value| {
             format!("(SELECT {}::uuid)", list.value(value))
         }) {
@@ -125,6 +127,7 @@ impl TaskList {
         } else {
             &OPEN
         });
+
         let condition = selection::admits("tasks", action, &mut |value| list.value(value));
         list.and(&condition);
         if let Some(condition) = selection::spares_cleanups("tasks", action, selected) {
@@ -143,6 +146,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
         .external_client
         .iter()
         .for_each(|name| tasks.of_end_user(name));
+
     filter
         .parent
         .into_iter()
@@ -151,6 +155,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
         .admits
         .iter()
         .for_each(|action| tasks.admits(action, &filter.selection));
+
     let mut list = tasks.builder;
     filter
         .status
@@ -163,9 +168,11 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
     {
         list.and(&format!("capability = {capability}"));
     }
+
     if let Some(hiring) = filter.hiring.map(|hiring| list.value(hiring)) {
         list.among(&format!("SELECT id FROM tasks WHERE hiring = {hiring}"));
     }
+
     if let Some(conversation) = filter
         .conversation
         .map(|conversation| list.value(conversation))
@@ -174,19 +181,23 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
             "SELECT task FROM turns WHERE conversation = {conversation}"
         ));
     }
+
     if let Some(agent) = filter.tree_of.map(|agent| list.value(agent)) {
         list.and(&format!(
             "client = {agent} OR (SELECT top.client FROM tasks AS top WHERE top.id = tasks.root) = {agent}"
         ));
     }
+
     if filter.asks_owner {
         list.statuses(&OPEN);
         let condition = selection::asks_owner("tasks", &mut |value| list.value(value));
         list.and(&condition);
     }
+
     list.role("client_owner", filter.client_owner);
     list.role("provider", filter.provider);
     list.role("client", filter.client);
+
     // The party filter is redundant if the agent is already the client or provider filter.
     let is_named = [filter.provider, filter.client].contains(&filter.agent);
     list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
@@ -194,6 +205,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
         ["client", "provider"],
         filter.with.filter(|_| filter.with != filter.agent),
     );
+
     list.user("client_owner", "provider", filter.user);
     // A provider looks here for work, and cannot begin a task that is held, parked or limited.
     if let (Some(TaskStatus::Pending), Some(agent)) =
@@ -205,10 +217,12 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
             "client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited')"
         ));
     }
+
     list.build("tasks", &columns::LISTED)
 }
 
-/// Whether a list reads only some of one agent's open tasks, as a provider does that looks for work.
+/// Whether a list reads only some of one agent's open tasks, as a provider does that looks for
+/// work.
 pub fn is_of_open_work(filter: &TaskFilter) -> bool {
     filter.status.is_some_and(|status| !status.is_final())
         && filter.agent.or(filter.provider).or(filter.client).is_some()

@@ -39,6 +39,7 @@ async fn cast(store: &dyn Store) -> Cast {
     for n in 0..STRANGERS {
         strangers.push(add_agent(store, 3 + n, None).await.id);
     }
+
     Cast {
         user: user(1).id,
         own,
@@ -47,8 +48,9 @@ async fn cast(store: &dyn Store) -> Cast {
     }
 }
 
-/// Fills the tables: the strangers have dealt with each other, and the user's agent with the other on both sides,
-/// always to the same end but for the oldest, which failed, was rejected or is disputed.
+/// Fills the tables: the strangers have dealt with each other, and the user's agent with the other
+/// on both sides, always to the same end but for the oldest, which failed, was rejected or is
+/// disputed.
 fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
     let id = |bytes: &[u8; 16]| {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -57,6 +59,7 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
             Dialect::Postgres => format!("'{hex}'::uuid"),
         }
     };
+
     let nth = |from: u64| match dialect {
         Dialect::Sqlite => format!("CAST(printf('%016d', {from} + n) AS BLOB)"),
         Dialect::Postgres => format!("lpad(({from} + n)::text, 32, '0')::uuid"),
@@ -69,18 +72,21 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
         }
         Dialect::Postgres => format!("WITH series AS (SELECT generate_series(1, {HISTORY}) AS n)"),
     };
+
     let (bytes, document) = match dialect {
         Dialect::Sqlite => ("zeroblob(32)", "'{}'"),
         Dialect::Postgres => ("'\\x00'::bytea", "'\\x7b7d'::bytea"),
     };
     let owner = id(cast.user.as_bytes());
     let [own, other] = [cast.own, cast.other].map(|agent| id(agent.as_bytes()));
+
     // Each with the next one, round and round.
     let strangers: Vec<String> = cast
         .strangers
         .iter()
         .map(|agent| id(agent.as_bytes()))
         .collect();
+
     let crowd = |step: u64| {
         let cases = strangers
             .iter()
@@ -92,6 +98,7 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
     let one = crowd(0);
     let next = crowd(1);
     let mut filling = Vec::new();
+
     for (place, (client, provider, of)) in [
         (&own, &other, owner.as_str()),
         (&other, &own, "NULL"),
@@ -129,6 +136,7 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
             ),
         ]);
     }
+
     filling.extend([
         format!("INSERT INTO ledger_accounts (kind, account, side, balance) VALUES ('agent', {own}, 0, {HISTORY})"),
         format!(
@@ -157,7 +165,8 @@ async fn check_account(store: &dyn Store, agent: AgentId) {
     assert!(page.next.is_some());
 }
 
-/// Every list with each filter that a request can have; how much it counts, and lists on its first page.
+/// Every list with each filter that a request can have; how much it counts, and lists on its first
+/// page.
 fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     use muster_protocol::tasks::hiring::HiringStatus;
     let agent = Some(cast.own);
@@ -168,6 +177,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     let hirings = |filter| super::hirings(dialect, "id, status", &filter);
     let negotiations = |filter| super::negotiations(dialect, &filter);
     let mut lists = Vec::new();
+
     for (whose, agent, user) in [("an agent's", agent, None), ("a user's", None, user)] {
         let mut add = |sort: &str, list: List, counted: u64, listed: usize| {
             lists.push((format!("{whose} {sort}"), list, counted, listed));
@@ -178,6 +188,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
             ..TaskFilter::default()
         };
         add("tasks", tasks(all.clone()), long, page);
+
         let of = |capability: &str| {
             tasks(TaskFilter {
                 capability: Some(capability.into()),
@@ -195,6 +206,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
             2,
             2,
         );
+
         add(
             "pending tasks",
             tasks(TaskFilter {
@@ -204,6 +216,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
             0,
             0,
         );
+
         let all = HiringFilter {
             agent,
             user,
@@ -219,6 +232,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
             2,
             2,
         );
+
         let all = NegotiationFilter {
             agent,
             user,
@@ -235,6 +249,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
             2,
         );
     }
+
     for (role, provider, client) in [("provider", agent, None), ("client", None, agent)] {
         let all = TaskFilter {
             agent,
@@ -242,6 +257,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
             client,
             ..TaskFilter::default()
         };
+
         lists.push((format!("tasks as {role}"), tasks(all.clone()), long, page));
         let failed = TaskFilter {
             status: Some(TaskStatus::Failed),
@@ -249,18 +265,21 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
         };
         lists.push((format!("failed tasks as {role}"), tasks(failed), 1, 1));
     }
+
     lists.push((
         "payment channels".into(),
         channels(dialect, agent, None),
         long,
         page,
     ));
+
     lists.push((
         "disputes".into(),
         channels(dialect, None, Some(ChannelStatus::Disputed)),
         2,
         2,
     ));
+
     lists.push((
         "open channels".into(),
         channels(dialect, None, Some(ChannelStatus::Open)),
@@ -272,7 +291,8 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
 
 #[tokio::test]
 async fn lists_read_little_of_a_long_history_on_sqlite() {
-    /// Steps of SQLite's machine: a page of two sides takes about 3,000, a scan of a history more than 80,000.
+    /// Steps of SQLite's machine: a page of two sides takes about 3,000, a scan of a history more
+    /// than 80,000.
     const STEPS_MAX: i32 = 12_000;
     let folder = tempfile::tempdir().unwrap();
     let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
@@ -281,6 +301,7 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
     for sql in history(Dialect::Sqlite, &cast) {
         c.execute(&sql, []).unwrap();
     }
+
     for (name, list, counted, listed) in lists(Dialect::Sqlite, &cast) {
         let mut values: Vec<&dyn ToSql> = list
             .values
@@ -292,12 +313,14 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
             .query_row(values.as_slice(), |row| row.get(0))
             .unwrap();
         assert_eq!(total, counted, "{name}");
+
         let steps = counting.get_status(StatementStatus::VmStep);
         assert!(
             counted == COUNTED_MAX || steps < STEPS_MAX,
             "{name}: {steps} steps to count {total}"
         );
         values.extend([&[0xFF_u8; 16] as &dyn ToSql, &ROWS, &0]);
+
         let mut listing = c.prepare(&for_sqlite(&list.listing)).unwrap();
         let rows = listing
             .query_map(values.as_slice(), |_| Ok(()))
@@ -312,6 +335,7 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
             list.listing
         );
     }
+
     check_account(&store, cast.own).await;
     store.close().await;
 }
@@ -325,6 +349,7 @@ fn touched(plan: &[String]) -> f64 {
             .unwrap_or(from.len());
         from[..end].parse::<f64>().ok()
     };
+
     let mut loops = 1.0;
     let mut sum = 0.0;
     for line in plan {
@@ -335,12 +360,14 @@ fn touched(plan: &[String]) -> f64 {
             sum += loops * number(line, ": ").unwrap();
         }
     }
+
     sum
 }
 
 #[tokio::test]
 async fn lists_read_little_of_a_long_history_on_postgres() {
-    /// A page of two sides passes through a few nodes of a plan; a scan of a history touches 20,000.
+    /// A page of two sides passes through a few nodes of a plan; a scan of a history touches
+    /// 20,000.
     const TOUCHED_MAX: f64 = 1_000.0;
     let server = muster_test_postgres::Server::start_without_fsync();
     let url = server.database("lists");
@@ -350,9 +377,11 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
     let cast = cast(&store).await;
     let (c, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
     let running = tokio::spawn(connection);
+
     for sql in history(Dialect::Postgres, &cast) {
         c.batch_execute(&sql).await.unwrap();
     }
+
     c.batch_execute("VACUUM ANALYZE").await.unwrap();
     for (name, list, counted, listed) in lists(Dialect::Postgres, &cast) {
         let mut values: Vec<&(dyn PostgresToSql + Sync)> = list
@@ -365,6 +394,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
             .await
             .unwrap()
             .get(0);
+
         assert_eq!(total.unsigned_abs(), counted, "{name}");
         let explain = async |sql: &str, values: &[&(dyn PostgresToSql + Sync)]| {
             let plan = c
@@ -377,6 +407,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
             let plan: Vec<String> = plan.iter().map(|line| line.get(0)).collect();
             (touched(&plan), plan.join("\n"))
         };
+
         let (rows, plan) = explain(&list.counting, &values).await;
         assert!(
             counted == COUNTED_MAX || rows < TOUCHED_MAX,
@@ -392,6 +423,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
             listed,
             "{name}"
         );
+
         let (rows, plan) = explain(&list.listing, &values).await;
         println!("{name}: {rows} rows");
         assert!(
@@ -399,6 +431,7 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
             "{name}: {rows} rows to list {listed}\n{plan}"
         );
     }
+
     check_account(&store, cast.own).await;
     drop(c);
     running.await.unwrap().unwrap();

@@ -1,7 +1,8 @@
 //! Moves messages from a mailbox to the queue of their recipient's handler.
 //!
-//! A send holds a shared lock on its recipient's row, and a new handler an exclusive one. So a message is either stored after the
-//! handler and sees it, or before it and is part of the backlog that the handler takes over.
+//! A send holds a shared lock on its recipient's row, and a new handler an exclusive one. So a
+//! message is either stored after the handler and sees it, or before it and is part of the backlog
+//! that the handler takes over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,7 +37,8 @@ pub async fn lock_recipients(sql: &Sql<'_>, ids: Vec<AgentId>) -> Result<Recipie
         .collect())
 }
 
-/// Creates a task for each of these stored messages that has a handler, and hides the message from sockets.
+/// Creates a task for each of these stored messages that has a handler, and hides the message from
+/// sockets.
 pub async fn start(
     sql: &Sql<'_>,
     messages: &[&Message],
@@ -58,15 +60,18 @@ pub async fn start(
             tasks.push(task);
         }
     }
+
     if tasks.is_empty() {
         return Ok(());
     }
+
     Box::pin(writes::create_triggered(sql, &tasks)).await?;
     sql.defer_each(
         "INSERT INTO handled_messages (task, to_agent, from_agent, bytes) VALUES (?1, ?2, ?3, ?4)",
         &rows,
     )
     .await?;
+
     let hide = "UPDATE messages SET open = false, status = 'delivered', delivered_at = coalesce(delivered_at, ?2) WHERE id = ANY(?1)";
     sql.defer(
         hide,
@@ -75,7 +80,8 @@ pub async fn start(
     .await
 }
 
-/// Starts the agent's next waiting messages that have a handler. Returns the seq to continue after, if there may be more.
+/// Starts the agent's next waiting messages that have a handler. Returns the seq to continue after,
+/// if there may be more.
 async fn start_backlog(sql: &Sql<'_>, agent: &Agent, after: u64) -> Result<Option<u64>, Failure> {
     let query = format!(
         "SELECT {COLUMNS} FROM messages INDEXED BY messages_open
@@ -89,13 +95,15 @@ async fn start_backlog(sql: &Sql<'_>, agent: &Agent, after: u64) -> Result<Optio
             read_mail,
         )
         .await?;
+
     let messages: Vec<&Message> = waiting.iter().map(|mail| &mail.message).collect();
     let recipients = Recipients::from([(agent.id, (agent.owner, agent.handlers.clone()))]);
     start(sql, &messages, &recipients, agent.updated_at).await?;
     Ok(waiting.get(BACKLOG_PAGE - 1).map(|mail| mail.seq))
 }
 
-/// Updates an agent. Its new message handlers take over what waits for them, and get that before any later message.
+/// Updates an agent. Its new message handlers take over what waits for them, and get that before
+/// any later message.
 pub async fn update_agent(store: &SqlStore, read: Agent, new: Agent) -> StoreResult<()> {
     let has_new_handler = new
         .handlers
@@ -103,6 +111,7 @@ pub async fn update_agent(store: &SqlStore, read: Agent, new: Agent) -> StoreRes
         .any(|kind| read.handlers.for_message(kind).is_none());
     let new = Arc::new(new);
     let start = has_new_handler.then_some(0);
+
     // Most of a long backlog moves in small transactions, so that the exclusive lock is short.
     let mut next = start;
     while let Some(after) = next {
@@ -113,6 +122,7 @@ pub async fn update_agent(store: &SqlStore, read: Agent, new: Agent) -> StoreRes
         });
         next = store.write(page).await?;
     }
+
     let update = transaction!(|sql| {
         if has_new_handler {
             sql.lock(

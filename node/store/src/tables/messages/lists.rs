@@ -13,6 +13,7 @@ fn sides(filter: &MessageFilter) -> (bool, bool) {
     let Party::Agent(own) = filter.party else {
         return (true, true);
     };
+
     match (filter.from, filter.to) {
         (None, None) => (true, true),
         (Some(from), _) if from == own => (true, false),
@@ -23,9 +24,9 @@ fn sides(filter: &MessageFilter) -> (bool, bool) {
     }
 }
 
-/// The count and list queries with their parameters; the caller appends the list's cursor and limit. They contain only
-/// the requested filters and query each side separately, so that each uses its index; a combined query would scan the
-/// table.
+/// The count and list queries with their parameters; the caller appends the list's cursor and
+/// limit. They contain only the requested filters and query each side separately, so that each uses
+/// its index; a combined query would scan the table.
 pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>>) {
     let (party, own) = match filter.party {
         Party::Agent(agent) => (agent.into(), "= ?1"),
@@ -39,6 +40,7 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
             conditions += &format!(" AND {column} = ?{}", values.len());
         }
     };
+
     add("from_agent", filter.from.map(Into::into));
     add("to_agent", filter.to.map(Into::into));
     add("kind", filter.kind.clone().map(Into::into));
@@ -48,13 +50,15 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     if is_queued {
         conditions += " AND open = true";
     }
-    // SQLite would otherwise pick the narrower index of all messages. For a sender it reads the whole index of open messages,
-    // which is usually far shorter than that sender's history.
+
+    // SQLite would otherwise pick the narrower index of all messages. For a sender it reads the
+    // whole index of open messages, which is usually far shorter than that sender's history.
     let table = if is_queued {
         "messages INDEXED BY messages_open"
     } else {
         "messages"
     };
+
     let not_sent = format!(" AND NOT (from_agent {own})");
     let sides = match sides(filter) {
         (true, true) => {
@@ -66,6 +70,7 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
         (true, false) => vec![format!("{table} WHERE from_agent {own}")],
         _ => vec![format!("{table} WHERE to_agent {own}")],
     };
+
     let counted = sides
         .iter()
         .map(|side| format!("SELECT seq FROM {side}{conditions}"))
@@ -73,13 +78,16 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
         .join(" UNION ALL ");
     let after = values.len() + 1;
     let rows = values.len() + 2;
-    // A page does not exclude the first side's messages from the second, where it would pass over all of them.
+
+    // A page does not exclude the first side's messages from the second, where it would pass over
+    // all of them.
     let newest = |side: &String| {
         let side = side.replace(&not_sent, "");
         format!(
             "SELECT * FROM (SELECT seq FROM {side}{conditions} AND seq < ?{after} ORDER BY seq DESC LIMIT ?{rows}) AS side"
         )
     };
+
     let listing = format!(
         "SELECT {COLUMNS} FROM messages WHERE seq = ANY(ARRAY(SELECT seq FROM ({}) AS sides ORDER BY seq DESC LIMIT ?{rows}))
          ORDER BY seq DESC", sides.iter().map(newest).collect::<Vec<_>>().join(" UNION "));
@@ -99,6 +107,7 @@ pub async fn list(
             next: None,
         });
     }
+
     let (counting, listing, mut values) = statements(filter);
     let total = sql.count(&counting, &values).await?;
     values.extend(values![place_after(request), page_rows(request)]);
@@ -137,7 +146,8 @@ mod tests {
     use super::*;
     use crate::sqlite::tests::plan;
 
-    /// Dead letters are found among many others, and a list looks only where there can be something.
+    /// Dead letters are found among many others, and a list looks only where there can be
+    /// something.
     #[test]
     fn lists_go_by_the_index_of_what_is_asked_for() {
         let own = AgentId::from_bytes([1; 16]);
@@ -149,6 +159,7 @@ mod tests {
             kind: None,
             status: None,
         };
+
         let status = |status| MessageFilter {
             status: Some(status),
             ..all.clone()
@@ -189,6 +200,7 @@ mod tests {
                 &["(to_agent=? AND lost=?"][..],
             ),
         ];
+
         for (filter, expected) in cases {
             let (counting, listing, values) = statements(&filter);
             for (sql, parameters) in [(counting, values.len()), (listing, values.len() + 2)] {
@@ -199,6 +211,7 @@ mod tests {
                         "{filter:?}: {index} in {plan:#?}"
                     );
                 }
+
                 let mut scans = plan.iter().filter(|step| step.starts_with("SCAN messages"));
                 assert!(
                     scans.all(|step| expected.iter().any(|allowed| step.starts_with(allowed))),
@@ -206,24 +219,28 @@ mod tests {
                 );
             }
         }
+
         let one_side = statements(&MessageFilter {
             to: Some(own),
             ..all
         })
         .1;
         assert!(!one_side.contains("UNION"), "{one_side}");
+
         let fetching = plan(OLDEST, 4);
         let by_place = "messages_open (to_agent=?";
         assert!(
             fetching.iter().any(|step| step.contains(by_place)),
             "{fetching:#?}"
         );
+
         assert!(
             !fetching
                 .iter()
                 .any(|step| step.contains("TEMP B-TREE FOR ORDER BY")),
             "{fetching:#?}"
         );
+
         let pushed = plan(&format!("SELECT seq FROM messages {PUSHED}"), 2);
         assert!(
             pushed
@@ -231,6 +248,7 @@ mod tests {
                 .any(|step| step.starts_with("SEARCH messages")),
             "{pushed:#?}"
         );
+
         let waiting = plan(WAITING, 2);
         assert!(
             waiting

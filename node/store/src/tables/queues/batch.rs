@@ -1,4 +1,5 @@
-//! The transaction of a batch: reads what the [`Assigner`] asks for, and writes what it has decided.
+//! The transaction of a batch: reads what the [`Assigner`] asks for, and writes what it has
+//! decided.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -39,7 +40,8 @@ pub struct Setting<'a> {
     pub locks: Locks,
 }
 
-/// Fails with `Conflict` if the rules are no longer the stored ones, or if a first webhook was added.
+/// Fails with `Conflict` if the rules are no longer the stored ones, or if a first webhook was
+/// added.
 pub async fn apply(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -64,6 +66,7 @@ pub async fn apply(
         rest = Some(blocked.rest_of(batch));
         deferred = blocked.tasks;
     }
+
     let batch = rest.as_ref().unwrap_or(batch);
     let limited = submissions(batch, rules)
         .iter()
@@ -74,12 +77,15 @@ pub async fn apply(
     let deciding = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
     let (outcomes, decided) = match locks {
         Locks::Wait => try_join(outcomes, deciding).await?,
-        // Deciding may then roll back to a savepoint, which would also undo a statement that ran beside it.
+        // Deciding may then roll back to a savepoint, which would also undo a statement that ran
+        // beside it.
         Locks::Skip => (outcomes.await?, deciding.await?),
     };
+
     let (mut jobs, mut rule_changes, result) = decided;
     let mut result = BatchResult { deferred, ..result };
     locks::read_inputs(sql, &mut jobs).await?;
+
     // All at once: each fence that is found missing costs an attempt.
     let with_parts = jobs
         .iter()
@@ -88,9 +94,11 @@ pub async fn apply(
     Box::pin(journals::detach(sql, with_parts)).await?;
     Box::pin(steps::batch::write(sql, batch, &mut jobs)).await?;
     Box::pin(events::batch::write(sql, &result.deliveries, batch.now)).await?;
+
     for job in &mut jobs {
         waits::save(sql, job, batch.now).await?;
     }
+
     conversations::batch::write(sql, &result.conversations).await?;
     read_earlier_output(sql, &mut jobs).await?;
     let cleanups = Box::pin(cleanups::apply(sql, &jobs, batch.now)).await?;
@@ -104,6 +112,7 @@ pub async fn apply(
         }),
         outcomes,
     };
+
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
     Box::pin(rules::open::add_new(sql, rules, &jobs)).await?;
     Box::pin(rules::batch::write(
@@ -112,6 +121,7 @@ pub async fn apply(
         &loader.allowances,
     ))
     .await?;
+
     result.allowance_due_at = rule_changes.due_at();
     let new_messages = batch
         .new_jobs
@@ -119,10 +129,12 @@ pub async fn apply(
         .filter_map(|job| Some((job.lane, job.position()?)));
     let unlimited = jobs.iter().filter(|job| !job.is_limited());
     let newly_queued = unlimited.filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
+
     for (lane, position) in new_messages.chain(newly_queued) {
         let lowest = result.queued.entry(lane).or_insert(position);
         *lowest = position.min(*lowest);
     }
+
     result.jobs = jobs
         .into_iter()
         .map(|job| (job.id, Arc::new(job)))
@@ -161,6 +173,7 @@ async fn decide(
         keys::taken(sql, batch),
     )
     .await?;
+
     Box::pin(steps::batch::read(sql, batch, &mut jobs)).await?;
     let inboxes = Box::pin(events::batch::read(sql, batch, &jobs)).await?;
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
@@ -173,11 +186,14 @@ async fn decide(
             .admission
             .want_due(rules::batch::due(sql, batch.now).await?);
     }
-    // The first scan's rows are read first, so that their allowances are locked together with the others.
+
+    // The first scan's rows are read first, so that their allowances are locked together with the
+    // others.
     let mut scans = batch.scans.iter();
     let mut found = read_scan(sql, &mut assigner, scans.next()).await?;
     load_allowances(sql, &mut assigner, loader).await?;
     assigner.count_new_room();
+
     loop {
         if let Some(found) = found {
             Box::pin(assign_scanned(sql, &mut assigner, loader, found)).await?;
@@ -186,9 +202,11 @@ async fn decide(
         found = read_scan(sql, &mut assigner, Some(scan)).await?;
         load_allowances(sql, &mut assigner, loader).await?;
     }
+
     if assigner.admission.has_allowances() {
         Box::pin(rules::batch::serve_wait_lanes(sql, &mut assigner, loader)).await?;
     }
+
     assigner.assign_new();
     for agent in assigner.agents_with_stale_leases() {
         assigner.add_jobs(locks::leased(sql, agent).await?);
@@ -213,22 +231,26 @@ async fn apply_events(
     open_limits: Vec<AllowanceId>,
 ) -> Result<(), Failure> {
     conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
-    // The conversations are locked by now, so the counts agree with the turns that a new one may replace.
+    // The conversations are locked by now, so the counts agree with the turns that a new one may
+    // replace.
     assigner.relations.open_counts = Box::pin(rules::open::read(
         sql,
         assigner.admission.rules(),
         open_limits,
     ))
     .await?;
+
     assigner.want_allowances_for_events(&jobs);
     if assigner.admission.has_wanted() {
-        // Whoever has one of them may be waiting for an allowance, so they must be locked before those.
+        // Whoever has one of them may be waiting for an allowance, so they must be locked before
+        // those.
         Box::pin(locks::relatives(
             sql,
             jobs.iter().flat_map(Job::relatives).collect(),
         ))
         .await?;
     }
+
     load_allowances(sql, assigner, loader).await?;
     while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
         match missing {
@@ -239,6 +261,7 @@ async fn apply_events(
             }
         }
     }
+
     Ok(())
 }
 
@@ -259,15 +282,18 @@ async fn read_scan<'a>(
     else {
         return Ok(None);
     };
+
     let rows = locks::front(sql, scan, cursor.limit).await?;
     let unlocked = rows
         .iter()
         .filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?))
         .collect();
     conversations::batch::try_lock(sql, unlocked, &mut assigner.relations).await?;
+
     for agent in assigner.unknown_loads(&cursor, &rows) {
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
     }
+
     assigner.want_allowances_for_rows(&rows);
     Ok(Some(Found { scan, cursor, rows }))
 }
@@ -289,6 +315,7 @@ async fn assign_scanned(
     {
         assigner.scan_again(scan.lane, position);
     }
+
     assigner.assign_queued(&mut cursor, rows);
     if assigner.wants_direct(&cursor) {
         let jobs = locks::claimable_direct(sql, scan.lane, cursor.limit).await?;
@@ -297,6 +324,7 @@ async fn assign_scanned(
         load_allowances(sql, assigner, loader).await?;
         assigner.assign_direct(&mut cursor, jobs);
     }
+
     assigner.end_scan(cursor);
     Ok(())
 }

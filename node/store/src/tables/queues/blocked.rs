@@ -1,7 +1,8 @@
-//! Finds the parts of a batch that would wait for another transaction, and locks the tasks of all its other parts.
+//! Finds the parts of a batch that would wait for another transaction, and locks the tasks of all
+//! its other parts.
 //!
-//! The dispatcher keeps the skipped events for a later batch. A row that many tasks share is seldom free, so it is
-//! skipped only if an old transaction has locked it.
+//! The dispatcher keeps the skipped events for a later batch. A row that many tasks share is seldom
+//! free, so it is skipped only if an old transaction has locked it.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -111,9 +112,11 @@ impl NeededRows {
             .and_then(|cleanup| cleanup.next)
             .into_iter()
             .for_each(|next| self.add_job(next, task.id));
+
         let Some(links) = task.queue.as_ref().map(|record| &record.links) else {
             return;
         };
+
         links
             .conversation
             .iter()
@@ -156,6 +159,7 @@ impl NeededSharedRows {
             possible_payers(task).map(|payer| *payer.as_bytes()),
             task.id,
         );
+
         if task.payment.escrow == Escrow::Held {
             let fees = (task.payment.fee.micros() > 0).then_some([0; 16]);
             let parties = [*task.id.as_bytes(), *task.client.as_bytes(), provider];
@@ -169,8 +173,8 @@ impl NeededSharedRows {
     }
 }
 
-/// The open tasks that a change of these may signal: the turns of their conversations, and all descendants. Each comes with the
-/// task that may signal it.
+/// The open tasks that a change of these may signal: the turns of their conversations, and all
+/// descendants. Each comes with the task that may signal it.
 async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, Failure> {
     let conversations = tasks.iter().filter_map(|task| task.turn_of()).collect();
     let open_turns = conversations::batch::open_turns(sql, conversations).await?;
@@ -181,6 +185,7 @@ async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>
         firsts.extend(turns.into_iter().flatten().copied().chain([task.id]));
         sources.resize(firsts.len(), task.id);
     }
+
     let query = format!(
         "WITH RECURSIVE family (member, source) AS (SELECT * FROM unnest(?1::uuid[], ?2::uuid[])
              UNION SELECT id, source FROM family JOIN tasks ON parent = member AND ended_at IS NULL)
@@ -278,7 +283,8 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
     Ok(blocked)
 }
 
-/// A child is added together with its parent's event, and the turns of a conversation are added in their order.
+/// A child is added together with its parent's event, and the turns of a conversation are added in
+/// their order.
 fn keep_together(batch: &Batch, blocked: &mut HashSet<TaskId>) {
     let children = || {
         batch
@@ -291,6 +297,7 @@ fn keep_together(batch: &Batch, blocked: &mut HashSet<TaskId>) {
         .map(|(parent, _)| parent)
         .collect();
     blocked.extend(parents);
+
     let orphans: Vec<_> = children()
         .filter(|(parent, _)| blocked.contains(parent))
         .map(|(_, child)| child)

@@ -34,6 +34,7 @@ pub async fn apply(
             setting.rules,
         ))
         .await?;
+
         firings.retain(|firing| {
             let mut tasks = firing
                 .job()
@@ -43,11 +44,13 @@ pub async fn apply(
             !tasks.any(|task| blocked.tasks.contains(&task))
         });
     }
+
     let starting = firings::batch_of(&firings, batch);
     let mut result = BatchResult::default();
     if starting.has_work() {
         result = Box::pin(batch::apply(sql, &starting, setting)).await?;
     }
+
     result.fired = firings::fired(&firings, &result, batch.now);
     schedules::save_fired(sql, &result.fired, batch.now).await?;
     Ok(result)

@@ -29,6 +29,7 @@ pub async fn note_use(
     {
         return Ok(());
     }
+
     sql.lock(
         "SELECT 1 FROM apps WHERE id = ?1 FOR NO KEY UPDATE",
         &values![app],
@@ -39,9 +40,11 @@ pub async fn note_use(
         &values![used_at.plus_ms(-MESSAGE_KEPT_MS)],
     )
     .await?;
+
     if row_counts::of(sql, row_counts::WORK_GROUPS, app.as_bytes()).await? >= groups_max {
         return Err(StoreError::LimitReached.into());
     }
+
     let insert = "INSERT INTO work_groups (lane, app, channel, used_at) VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO NOTHING";
     sql.execute(insert, &values![lane, app, channel, used_at])
         .await

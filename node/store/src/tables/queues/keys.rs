@@ -20,6 +20,7 @@ pub async fn taken(sql: &Sql<'_>, batch: &Batch) -> Result<HashSet<RequestHash>,
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let found: Vec<(RequestHash, Timestamp, bool)> = sql.each_returning(query, &keys, read).await?;
     let mut taken = HashSet::new();
+
     for (key, created_at, is_child) in found {
         if is_child || batch.now.ms_since(created_at) <= KEPT_MS {
             taken.insert(key);
@@ -28,5 +29,6 @@ pub async fn taken(sql: &Sql<'_>, batch: &Batch) -> Result<HashSet<RequestHash>,
             sql.execute(free, &values![&key, created_at]).await?;
         }
     }
+
     Ok(taken)
 }

@@ -1,6 +1,6 @@
-//! Work queues. An operation on a given task waits for its locks, in this order: limits on open tasks,
-//! conversation, stream, root, task, work
-//! row, allowances, agents, budgets for prices, accounts. A claim for the next available work skips locked rows.
+//! Work queues. An operation on a given task waits for its locks, in this order: limits on open
+//! tasks, conversation, stream, root, task, work row, allowances, agents, budgets for prices,
+//! accounts. A claim for the next available work skips locked rows.
 
 mod batch;
 mod blocked;
@@ -55,6 +55,7 @@ impl SqlStore {
                 result => return result,
             }
         }
+
         self.try_batch_with(batch, origin, true).await
     }
 
@@ -64,7 +65,8 @@ impl SqlStore {
         origin: Option<Arc<ChildOrigin>>,
         has_stale_rules: bool,
     ) -> StoreResult<BatchResult> {
-        // The journal checks appends against cached heads, so first settle the streams that may end.
+        // The journal checks appends against cached heads, so first settle the streams that may
+        // end.
         let named = batch.affected_tasks(|_| true).collect();
         let statements = |locks| {
             let batch = batch.clone();
@@ -101,6 +103,7 @@ impl SqlStore {
             });
             apply.statements
         };
+
         let execution: Execution<'_> = match &self.database {
             Database::Embedded(database) => database.write(named, statements(Locks::Wait)),
             Database::Postgres(database) => {
@@ -128,6 +131,7 @@ async fn write_to_postgres(
             .write_in_turns(pool, contention.lock_wait, batch.now, statements)
             .await;
     }
+
     match tokio::time::timeout(contention.lock_wait, detached).await {
         Ok(detached) => detached?,
         Err(_) => contention.begin_skipping(batch.now),
@@ -148,18 +152,21 @@ impl WorkStore for SqlStore {
     }
 
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
-        // Each time that another node was first to create a conversation or to use a key, one fewer is new.
+        // Each time that another node was first to create a conversation or to use a key, one fewer
+        // is new.
         let keyed = batch
             .new_jobs
             .iter()
             .filter_map(|job| job.task()?.payment.request)
             .count();
+
         for _ in 0..batch.new_turns.len() + batch.firings.len() + keyed.min(KEY_CONFLICTS_MAX) {
             match self.try_batch(batch.clone(), None).await {
                 Err(StoreError::AlreadyExists) => {}
                 result => return result,
             }
         }
+
         self.try_batch(batch, None).await
     }
 
@@ -195,6 +202,7 @@ impl WorkStore for SqlStore {
             ))
             .await?;
         }
+
         Ok(orphans)
     }
 
@@ -227,6 +235,7 @@ impl WorkStore for SqlStore {
             };
             found.extend(providers.into_iter().map(|provider| (provider, START.0)));
         }
+
         Ok(found)
     }
 
@@ -311,6 +320,7 @@ impl WorkStore for SqlStore {
         {
             return Ok(false);
         }
+
         const NOTE: &str =
             "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
         self.write(transaction!(|sql| Ok(sql

@@ -101,12 +101,14 @@ pub async fn lane_counts(
             |row| row.take(),
         )
         .await?;
+
     let later = all
         .iter()
         .copied()
         .filter(|lane| Some(*lane) > request.after)
         .take(request.limit + 1)
         .collect();
+
     let Page {
         items: lanes,
         total,
@@ -121,6 +123,7 @@ pub async fn lane_counts(
         ) AS counted JOIN tasks ON id = sample ORDER BY capability, id",
         *WITHOUT_INPUT
     );
+
     let read = |row: &mut Row<'_>| {
         Ok(LaneCount {
             sample: read_task(row)?,
@@ -130,6 +133,7 @@ pub async fn lane_counts(
             oldest_at: row.take()?,
         })
     };
+
     Ok(Page {
         items: sql.many(&count, &[Value::Ids(lanes)], read).await?,
         total,
@@ -155,6 +159,7 @@ pub async fn dead_letters(
         ORDER BY id DESC",
         *LISTED
     );
+
     let items = sql
         .many(
             &list,

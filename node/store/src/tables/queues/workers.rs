@@ -26,6 +26,7 @@ pub async fn candidates(
     if agents.is_empty() {
         return Ok(HashMap::new());
     }
+
     let values = [Value::ids(agents.iter().copied()), now.into()];
     let records = format!(
         "SELECT {}, (SELECT count(*) FROM work_strikes WHERE agent = agents.id AND barred_until > ?2),
@@ -34,6 +35,7 @@ pub async fn candidates(
         FROM agents WHERE id = ANY(?1)",
         *COLUMNS
     );
+
     let read = |row: &mut Row<'_>| {
         let candidate = Candidate {
             agent: read_agent(row)?,
@@ -49,9 +51,11 @@ pub async fn candidates(
         .into_iter()
         .map(|(candidate, _)| (candidate.agent.id, candidate))
         .collect();
+
     if !has_teams_or_blocks {
         return Ok(found);
     }
+
     let ties = format!(
         "SELECT agent, team, NULL::uuid FROM {TEAM_WORKERS} WHERE agent = ANY(?1)
         UNION ALL SELECT agent, NULL, other FROM blocks WHERE agent = ANY(?1) AND (until IS NULL OR until > ?2)
@@ -64,12 +68,14 @@ pub async fn candidates(
             row.take::<Option<AgentId>>()?,
         ))
     };
+
     for (agent, team, blocked) in sql.many(&ties, &values, read_tie).await? {
         if let Some(candidate) = found.get_mut(&agent) {
             candidate.teams.extend(team);
             candidate.blocked.extend(blocked);
         }
     }
+
     Ok(found)
 }
 
@@ -96,6 +102,7 @@ pub async fn within(
             team.into(),
         ),
     };
+
     sql.many(&list, &[of, Value::ids(agents.iter().copied())], |row| {
         row.take()
     })
@@ -122,6 +129,7 @@ pub async fn count_claims(
     if agents.is_empty() {
         return Ok(Vec::new());
     }
+
     let count = format!(
         "SELECT (SELECT provider FROM tasks WHERE tasks.id = work.id), count(*) FROM work
         WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' GROUP BY 1"
@@ -166,12 +174,14 @@ pub async fn orphans(
     if dead.is_empty() {
         return Ok((dead, Vec::new()));
     }
+
     let list =
         "SELECT id, holder, state FROM work WHERE holder = ANY(?1) AND holder IS NOT NULL LIMIT ?2";
     let values = [
         Value::Ints(dead.iter().map(|(id, _)| *id).collect()),
         limit.into(),
     ];
+
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
         Ok((id, row.take()?, damaged::work(row.cell()?, id)?))
@@ -179,10 +189,12 @@ pub async fn orphans(
     let claims: Vec<(TaskId, u64, Work)> = sql.many(list, &values, read).await?;
     let socket = |work: &Work| work.claim.and_then(|claim| claim.socket);
     let mut loads: HashMap<Option<u64>, Load> = HashMap::new();
+
     for (_, _, work) in &claims {
         let load = loads.entry(socket(work)).or_default();
         *load = load.with(work.suspect_limit());
     }
+
     let orphan = |(task, holder, work)| Orphan {
         task,
         holder,

@@ -1,12 +1,15 @@
-//! Locks, reads and writes allowances. Each has its own lock, so work waits only for work that shares its limit.
+//! Locks, reads and writes allowances. Each has its own lock, so work waits only for work that
+//! shares its limit.
 //!
-//! The row in `allowances` is that lock, and says when the allowance is due. What changes with every task is in
-//! `allowance_versions`, whose key rises with each change, for the reason given in [`crate::tables::outcomes`]. Until a day
-//! after the last older node has run, the state stays in `allowances`, where such nodes read it.
+//! The row in `allowances` is that lock, and says when the allowance is due. What changes with
+//! every task is in `allowance_versions`, whose key rises with each change, for the reason given in
+//! [`crate::tables::outcomes`]. Until a day after the last older node has run, the state stays in
+//! `allowances`, where such nodes read it.
 //!
-//! A batch locks its tasks first, and then the allowances that it knows about, in the order of their ids. If it later
-//! needs an allowance that is locked, it skips that job. A claim reads a meter's allowance without locking it, so claims
-//! do not wait for usage reports. Older nodes use one lock for all allowances, which newer nodes take in shared mode.
+//! A batch locks its tasks first, and then the allowances that it knows about, in the order of
+//! their ids. If it later needs an allowance that is locked, it skips that job. A claim reads a
+//! meter's allowance without locking it, so claims do not wait for usage reports. Older nodes use
+//! one lock for all allowances, which newer nodes take in shared mode.
 
 use std::collections::{HashMap, HashSet};
 
@@ -84,7 +87,8 @@ impl Allowances {
         !self.locked.is_empty()
     }
 
-    /// Keeps older nodes and changes of rules out. Both come before any allowance in the order of locks.
+    /// Keeps older nodes and changes of rules out. Both come before any allowance in the order of
+    /// locks.
     async fn begin(&mut self, sql: &Sql<'_>) -> Result<(), Failure> {
         if !std::mem::replace(&mut self.has_begun, true) {
             sql.lock(&format!("SELECT {OLDER_NODES_LOCK}, {VERSION}"), &[])
@@ -103,9 +107,12 @@ impl Allowances {
         if wanted.is_empty() {
             return Ok(());
         }
+
         self.begin(sql).await?;
         wanted.sort_unstable();
-        // PostgreSQL locks an existing row even though the condition keeps it from writing a new version.
+
+        // PostgreSQL locks an existing row even though the condition keeps it from writing a new
+        // version.
         let lock = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
             ON CONFLICT (id) DO UPDATE SET owner = excluded.owner WHERE false";
         let due_at = self.now.plus_ms(KEPT_IDLE_MS);
@@ -117,7 +124,8 @@ impl Allowances {
         sql.defer_each(lock, &rows).await
     }
 
-    /// Like [`Self::lock`], without the allowances that another transaction has locked. Returns those.
+    /// Like [`Self::lock`], without the allowances that another transaction has locked. Returns
+    /// those.
     pub async fn try_lock(
         &mut self,
         sql: &Sql<'_>,
@@ -144,6 +152,7 @@ impl Allowances {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
+
         let query = query(sql.dialect());
         let values = [Value::Ids(ids), self.now.into()];
         let mut found = Vec::new();
@@ -160,6 +169,7 @@ impl Allowances {
                 },
             ));
         }
+
         Ok(found)
     }
 
@@ -184,21 +194,25 @@ impl Allowances {
             if row.is_none() || has_older_nodes {
                 outdated.extend(version.map(|version| Vec::from(values![*id, version])));
             }
+
             let Some(row) = row else {
                 unused.push(Vec::from(values![*id]));
                 continue;
             };
+
             let state = Json::of(&row.state);
             match version {
                 _ if has_older_nodes => rows.push(Vec::from(values![*id, row.due_at, state])),
                 Some(version) => next.push(Vec::from(values![*id, version, row.claims, state])),
                 None => first.push(Vec::from(values![*id, row.owner, row.claims, state])),
             }
+
             due.extend(
                 (!has_older_nodes && row.due_at != due_at)
                     .then(|| Vec::from(values![*id, row.due_at])),
             );
         }
+
         writes.add(
             "UPDATE allowances SET due_at = ?2, state = ?3 WHERE id IN (?1)",
             rows,
@@ -209,6 +223,7 @@ impl Allowances {
             "INSERT INTO allowance_versions (id, version, owner, claims, state) VALUES (?1, 0, ?2, ?3, ?4)",
             first,
         );
+
         writes.add(
             "UPDATE allowance_versions SET version = version + 1, claims = ?3, state = ?4 WHERE id IN (?1) AND version = ?2",
             next,
@@ -220,8 +235,8 @@ impl Allowances {
     }
 }
 
-/// Counting the rows of claims also visits those that have ended, as long as a backup runs. So the count is kept, and is
-/// only checked when the allowance is due.
+/// Counting the rows of claims also visits those that have ended, as long as a backup runs. So the
+/// count is kept, and is only checked when the allowance is due.
 fn query(dialect: Dialect) -> String {
     let (has_older_nodes, versions) = match dialect {
         Dialect::Sqlite => (
@@ -233,6 +248,7 @@ fn query(dialect: Dialect) -> String {
             "LATERAL (SELECT * FROM allowance_versions WHERE id = wanted.value ORDER BY version DESC LIMIT 1) v ON true",
         ),
     };
+
     let has_wait_lanes = "(SELECT lane FROM wait_lanes WHERE allowance = wanted.value ORDER BY served_at LIMIT 1) IS NOT NULL";
     format!(
         "SELECT wanted.value, {VERSION}, v.version, a.due_at, {has_older_nodes}, {has_wait_lanes},
@@ -253,6 +269,7 @@ fn read_row(row: &mut Row<'_>) -> Result<(AllowanceId, i64, Location, StoredAllo
         due_at: row.take()?,
         has_older_nodes: row.take()?,
     };
+
     let has_wait_lanes = row.take()?;
     let claims = row.take()?;
     let owner = row.take::<Option<_>>()?;
@@ -264,6 +281,7 @@ fn read_row(row: &mut Row<'_>) -> Result<(AllowanceId, i64, Location, StoredAllo
         due_at: location.due_at,
         claims: kept_claims,
     });
+
     Ok((
         id,
         rules_version,

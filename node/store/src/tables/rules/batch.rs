@@ -1,5 +1,5 @@
-//! What a batch reads and writes for the rules. An allowance's lock also covers its wait lanes. A batch whose tasks match no
-//! rule runs none of this.
+//! What a batch reads and writes for the rules. An allowance's lock also covers its wait lanes. A
+//! batch whose tasks match no rule runs none of this.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -46,6 +46,7 @@ impl Loader<'_> {
             wanted
                 .values_mut()
                 .for_each(|one| one.needs_lock |= self.cache.holds_jobs(one.id));
+
             let busy = self
                 .lock(sql, wanted.values().filter(|one| one.needs_lock).collect())
                 .await?;
@@ -53,6 +54,7 @@ impl Loader<'_> {
             let reading = self.allowances.read(sql, wanted.keys().copied().collect());
             let (allowances, claims) = try_join(reading, claims_of(sql, claims)).await?;
             admission.add_claims(claims);
+
             for (id, stored) in allowances {
                 let Some(wanted) = wanted.remove(&id) else {
                     continue;
@@ -64,11 +66,12 @@ impl Loader<'_> {
                 );
             }
         }
+
         Ok(())
     }
 
-    /// Only the first locks are in the order that all nodes share. Later ones are not waited for unless the batch needs them.
-    /// Returns the allowances that it did not get.
+    /// Only the first locks are in the order that all nodes share. Later ones are not waited for
+    /// unless the batch needs them. Returns the allowances that it did not get.
     async fn lock(
         &mut self,
         sql: &Sql<'_>,
@@ -82,6 +85,7 @@ impl Loader<'_> {
             self.allowances.lock(sql, keys(needed)).await?;
             return self.allowances.try_lock(sql, keys(optional)).await;
         }
+
         let stalled = match self.locks {
             Locks::Wait => HashSet::new(),
             Locks::Skip => {
@@ -95,6 +99,7 @@ impl Loader<'_> {
                 .into_iter()
                 .filter(|one| !stalled.contains(&one.id)),
         );
+
         self.allowances
             .lock(sql, keys(needed))
             .await
@@ -154,19 +159,23 @@ pub async fn serve_wait_lanes(
     for id in &with_room {
         reads.push(wait_lanes(sql, *id));
     }
+
     let mut chosen = Vec::new();
     for (id, lanes) in with_room.iter().zip(sql.pipelined(reads).await?) {
         chosen.extend(assigner.choose_wait_lanes(*id, lanes));
     }
+
     let mut reads = Vec::new();
     for (row, limit) in &chosen {
         reads.push(locks::front_of_wait_lane(sql, row.lane, *limit));
     }
+
     let fronts = sql.pipelined(reads).await?;
     fronts
         .iter()
         .for_each(|rows| assigner.want_allowances_for_rows(rows));
     loader.load(sql, &mut assigner.admission).await?;
+
     for ((lane, limit), rows) in chosen.into_iter().zip(fronts) {
         assigner.serve_wait_lane(lane, limit, rows);
     }
@@ -195,6 +204,7 @@ async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), 
     for group in &groups {
         reads.push(front(sql, *group));
     }
+
     let positions = sql.pipelined(reads).await?;
     let lanes = changes
         .served_lanes
@@ -220,6 +230,7 @@ pub async fn write(
         INSERT_CLAIM,
         claims.map(|(id, task)| Vec::from(values![id, task])),
     );
+
     writes.add(
         "DELETE FROM rule_claims WHERE task IN (?1)",
         changes
@@ -227,6 +238,7 @@ pub async fn write(
             .iter()
             .map(|task| Vec::from(values![*task])),
     );
+
     allowances.write(&changes.allowances, &mut writes);
     writes.add(
         "INSERT INTO wait_lanes (lane, owner, allowance, served_at, party, position) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
@@ -234,6 +246,7 @@ pub async fn write(
             WHERE wait_lanes.allowance <> excluded.allowance",
         changes.filled_lanes.values().map(|row| Vec::from(values![row.lane, row.owner, row.allowance, row.served_at, row.party, row.position])),
     );
+
     writes.add(
         "UPDATE wait_lanes SET allowance = ?2, served_at = ?3, admitted = ?4, position = ?5 WHERE lane IN (?1)",
         changes
@@ -241,6 +254,7 @@ pub async fn write(
             .values()
             .map(|row| Vec::from(values![row.lane, row.allowance, row.served_at, row.admitted, row.position])),
     );
+
     writes.run(sql).await?;
     if !changes.served_lanes.is_empty() {
         let delete = "DELETE FROM wait_lanes WHERE lane = ANY(?1)
@@ -248,5 +262,6 @@ pub async fn write(
         sql.defer(delete, &[Value::ids(changes.served_lanes.keys().copied())])
             .await?;
     }
+
     Ok(())
 }

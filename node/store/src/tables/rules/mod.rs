@@ -1,11 +1,14 @@
-//! Owners' rules. Batches use a copy in memory, and check its version in a statement that they run anyway.
+//! Owners' rules. Batches use a copy in memory, and check its version in a statement that they run
+//! anyway.
 //!
-//! A task that matches no rule therefore costs no statement. A claim under a rule is a row in `rule_claims` that is
-//! written and deleted together with the claim, so there is no counter that could leak.
+//! A task that matches no rule therefore costs no statement. A claim under a rule is a row in
+//! `rule_claims` that is written and deleted together with the claim, so there is no counter that
+//! could leak.
 //!
-//! When a rate limit is exhausted, the allowance stores the time at which to check its waiting tasks again. When a rule
-//! changes, all of the owner's wait lanes are attached to one allowance that is due, so that batches check each lane
-//! again. `node/store/src/conformance/rules.rs` simulates this with crashes.
+//! When a rate limit is exhausted, the allowance stores the time at which to check its waiting
+//! tasks again. When a rule changes, all of the owner's wait lanes are attached to one allowance
+//! that is due, so that batches check each lane again. `node/store/src/conformance/rules.rs`
+//! simulates this with crashes.
 
 pub mod allowances;
 pub mod batch;
@@ -49,7 +52,8 @@ const HOLDING_MAX: usize = 16_384;
 pub struct RuleCache {
     rules: Mutex<Arc<Rulebook>>,
     has_webhooks: AtomicBool,
-    /// The allowances for meters that have held jobs back. A batch locks these together with its others.
+    /// The allowances for meters that have held jobs back. A batch locks these together with its
+    /// others.
     holding: Cache<AllowanceId, ()>,
 }
 
@@ -94,6 +98,7 @@ impl RuleCache {
         if version == self.get().version {
             return Ok(self.get());
         }
+
         // The version falls when an owner is erased, or a standby takes over that lacks a change.
         let mut rules = Some(self.get())
             .filter(|known| known.version <= version)
@@ -109,6 +114,7 @@ impl RuleCache {
                 .into_iter()
                 .map(|(owner, set)| (owner, Arc::new(set))),
         );
+
         book.sets.retain(|_, set| !set.is_empty());
         *self.rules.lock() = rules.clone();
         Ok(rules)
@@ -152,6 +158,7 @@ async fn change(
     if set.len() > RULES_MAX || document.as_bytes().len() > SET_BYTES_MAX {
         return Err(StoreError::LimitReached.into());
     }
+
     // By the time too, so that a version which was lost does not come again.
     let upsert = "INSERT INTO rule_sets (owner, version, document)
         VALUES (?1, greatest((SELECT coalesce(max(version), 0) + 1 FROM rule_sets), ?2), ?3)
@@ -170,6 +177,7 @@ async fn change(
             }
         }
     }
+
     let counted = |rule: &Rule| {
         rule.limits_running()
             .then(|| (rule.wanted.clone(), rule.per.clone()))
@@ -177,6 +185,7 @@ async fn change(
     if before.as_ref().and_then(counted) != rule.and_then(counted) {
         Box::pin(recount_claims(sql, owner, name, before.as_ref(), rule, now)).await?;
     }
+
     Box::pin(open::recount(sql, owner, name, before.as_ref(), rule)).await?;
     if sql
         .execute(
@@ -191,6 +200,7 @@ async fn change(
             ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at";
         sql.defer(make_due, &values![owner, now, state]).await?;
     }
+
     Ok(())
 }
 
@@ -211,15 +221,18 @@ async fn recount_claims(
             &range,
         )
         .await?;
+
         sql.defer(
             "UPDATE allowance_versions SET claims = NULL WHERE id BETWEEN ?1 AND ?2",
             &range,
         )
         .await?;
     }
+
     let Some(rule) = rule.filter(|rule| rule.limits_running()) else {
         return Ok(());
     };
+
     let claimed = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT id FROM work WHERE owner = ?1 AND phase = 'claimed'))",
         *WITHOUT_INPUT
@@ -231,6 +244,7 @@ async fn recount_claims(
             .filter(|need| matches!(need.bound, Bound::Running(_)));
         rows.extend(needs.map(|need| Vec::from(values![need.allowance, task.id])));
     }
+
     sql.defer_each(batch::INSERT_CLAIM, &rows).await
 }
 
@@ -251,6 +265,7 @@ pub async fn view(
             (SELECT {} FROM allowances a WHERE id = ?1)",
         allowances::STATE
     );
+
     let read = |row: &mut Row<'_>| {
         Ok((
             row.take()?,
@@ -258,6 +273,7 @@ pub async fn view(
             allowances::read_state(row.cell()?),
         ))
     };
+
     let range_of = |meter: &str| {
         let ids = AllowanceIds::of(owner, &name, &rule, meter);
         if is_single {
@@ -266,10 +282,12 @@ pub async fn view(
             ids.range()
         }
     };
+
     let mut in_use = RuleUse::default();
     if rule.limits_open() {
         in_use.open = Some(open::count(sql, range_of(OPEN)).await?);
     }
+
     for meter in rule
         .meters()
         .into_iter()
@@ -288,6 +306,7 @@ pub async fn view(
                 .add(meter.to_owned(), state.window.total(period, now));
         }
     }
+
     Ok(RuleView {
         name,
         owner_id: owner,
@@ -298,7 +317,8 @@ pub async fn view(
 }
 
 impl SqlStore {
-    /// Like `write`, for a transaction that creates `task` outside a batch. It enforces the limits on open tasks.
+    /// Like `write`, for a transaction that creates `task` outside a batch. It enforces the limits
+    /// on open tasks.
     pub(crate) fn write_submission<T>(
         &self,
         task: Arc<Task>,
@@ -330,6 +350,7 @@ impl SqlStore {
                 Box::pin(open::create_within_limits(sql, &rules, &task, &create)).await
             })
         };
+
         match self.write(attempt(false)).await {
             Err(StoreError::Conflict) => self.write(attempt(true)).await,
             result => result,
@@ -359,7 +380,9 @@ impl RuleStore for SqlStore {
         let Database::Postgres(database) = &self.database else {
             return self.write(run()).await;
         };
-        // All batches queue behind a change that waits for its lock, so it gives up before they would.
+
+        // All batches queue behind a change that waits for its lock, so it gives up before they
+        // would.
         let lock_wait = database.contention.lock_wait / 2;
         let statements = |_| run().statements;
         Typed::new(Box::pin(database.contention.write_in_turns(

@@ -1,10 +1,11 @@
 //! Counts open tasks for the rules that limit them.
 //!
-//! Each counted task has a row in `rule_open_tasks`, which is written with the task and deleted by the transaction that ends it.
-//! A submission locks its allowances before any task, and then counts their rows. Ending a task needs no such lock.
+//! Each counted task has a row in `rule_open_tasks`, which is written with the task and deleted by
+//! the transaction that ends it. A submission locks its allowances before any task, and then counts
+//! their rows. Ending a task needs no such lock.
 //!
-//! A batch can reject one task without failing the others. A transaction that creates a top-level task outside a batch
-//! must use `write_submission`.
+//! A batch can reject one task without failing the others. A transaction that creates a top-level
+//! task outside a batch must use `write_submission`.
 
 use std::collections::HashMap;
 
@@ -27,7 +28,8 @@ use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::rules_version::{VERSION, check_version};
 use crate::tables::tasks::selection::has_tag;
 
-/// The most tasks that a new limit may find open. All batches wait while a rule changes, so counting must be quick.
+/// The most tasks that a new limit may find open. All batches wait while a rule changes, so
+/// counting must be quick.
 const RECOUNTED_MAX: usize = 10_000;
 const INSERT: &str = "INSERT INTO rule_open_tasks (allowance, task) VALUES (?1, ?2)";
 
@@ -64,6 +66,7 @@ pub async fn read(
     if locked.is_empty() {
         return Ok(OpenCounts::default());
     }
+
     let ids = [Value::Ids(locked)];
     let query = format!(
         "SELECT wanted.value, (SELECT count(*) FROM rule_open_tasks WHERE allowance = wanted.value), {VERSION} FROM {}",
@@ -71,6 +74,7 @@ pub async fn read(
     );
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let mut counts = HashMap::new();
+
     for (id, count, version) in sql.many(&query, &ids, read).await? {
         check_version(version, rules.version)?;
         counts.insert(id, count);
@@ -96,8 +100,8 @@ pub async fn add_new(sql: &Sql<'_>, rules: &Rulebook, jobs: &[Job]) -> Result<()
     sql.defer_each(INSERT, &rows).await
 }
 
-/// Runs statements that create `task` outside a batch, and fails if that exceeds a limit, or with `Conflict` if the rules have
-/// changed.
+/// Runs statements that create `task` outside a batch, and fails if that exceeds a limit, or with
+/// `Conflict` if the rules have changed.
 pub async fn create_within_limits(
     sql: &Sql<'_>,
     rules: &Rulebook,
@@ -117,6 +121,7 @@ pub async fn create_within_limits(
             rules.version,
         )?;
     }
+
     let locked = lock(sql, rules, allowances_of(rules, task), task.created_at).await?;
     // The check comes last, because a repeated request creates nothing and must not be rejected.
     let output = create.run(sql).await?;
@@ -132,6 +137,7 @@ pub async fn create_within_limits(
             .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
         sql.defer_each(INSERT, &rows).await?;
     }
+
     Ok(output)
 }
 
@@ -145,7 +151,9 @@ fn candidates(owner: UserId, rule: &Rule) -> (String, Vec<Value<'static>>) {
     let mut conditions = vec![
         "client_owner = ?1 AND status IN ('pending', 'in_progress') AND parent IS NULL".to_owned(),
     ];
-    // SQLite ignores the case of ASCII letters only, so it could miss other spellings of a capability.
+
+    // SQLite ignores the case of ASCII letters only, so it could miss other spellings of a
+    // capability.
     let tags = rule
         .wanted
         .iter()
@@ -177,6 +185,7 @@ pub async fn recount(
     {
         return Ok(());
     }
+
     for rule in before.into_iter().chain(after) {
         let range = AllowanceIds::of(owner, name, rule, OPEN)
             .range()
@@ -187,6 +196,7 @@ pub async fn recount(
         )
         .await?;
     }
+
     let Some(rule) = after else { return Ok(()) };
     let (query, values) = candidates(owner, rule);
     let tasks = sql.many(&query, &values, read_task).await?;
@@ -202,6 +212,7 @@ pub async fn recount(
         )))
         .into());
     }
+
     let row = |task: &Task| {
         Some(Vec::from(values![
             OpenLimit::of(name, rule, task)?.allowance,

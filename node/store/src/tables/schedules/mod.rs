@@ -122,6 +122,7 @@ pub async fn save_fired(
         &kept.into_iter().map(state).collect::<Vec<_>>(),
     )
     .await?;
+
     // Each deletion locks its client's count.
     expired.sort_by_key(|schedule| schedule.owner.client);
     for schedule in expired {
@@ -141,6 +142,7 @@ async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
         definition,
         ..
     } = schedule;
+
     let mut row = state(schedule);
     row.extend(values![
         owner.id(),
@@ -171,6 +173,7 @@ async fn exceeded_limit(
     if owner.external_client.is_none() {
         return Ok(None);
     }
+
     let count = sql
         .count(
             "SELECT count(*) FROM schedules WHERE owner = ?1",
@@ -206,8 +209,10 @@ async fn declare(
             .await?;
             sql.execute(UPDATE_STATE, &state(&stored)).await?;
         }
+
         stored
     };
+
     let is_open = "SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL FOR SHARE";
     if let Some(task) = declaration.by
         && !sql.exists(is_open, &values![task]).await?
@@ -238,7 +243,8 @@ async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, F
     let delete = format!("DELETE FROM schedules WHERE {column} = ?1 RETURNING id");
     let deleted: Vec<[u8; 16]> = sql.many(&delete, &values![value], |row| row.take()).await?;
     if !deleted.is_empty() {
-        // A stored response repeats the schedule's input, and a later erasure could no longer find it.
+        // A stored response repeats the schedule's input, and a later erasure could no longer find
+        // it.
         idempotency::erase_responses(sql, &deleted, usize::MAX).await?;
     }
     Ok(deleted.len())
@@ -259,6 +265,7 @@ async fn list(
             read,
         )
         .await?;
+
     let total = sql
         .count(&counting("schedules WHERE owner = ?1"), &values![owner])
         .await?;
@@ -274,7 +281,8 @@ async fn due(
     limit: usize,
 ) -> Result<Vec<(DueCursor, StoredSchedule)>, Failure> {
     let (due_at, client) = after.unwrap_or((Timestamp::default(), AgentId::from_bytes([0; 16])));
-    // Two ranges, since SQLite would walk through the rest of the cursor's own rows for a comparison of pairs.
+    // Two ranges, since SQLite would walk through the rest of the cursor's own rows for a
+    // comparison of pairs.
     let range = |condition: &str| {
         format!(
             "SELECT * FROM (SELECT due_at, client, {} FROM schedules WHERE {condition} AND due_at <= ?1
@@ -282,6 +290,7 @@ async fn due(
             *WITH_OPEN_TASK
         )
     };
+
     let query = format!(
         "{} UNION ALL {}",
         range("due_at = ?2 AND client > ?3"),

@@ -53,6 +53,7 @@ fn task_bytes() -> String {
         ("delta", "turn_states"),
         ("context", "handoffs"),
     ];
+
     let conversation = total(
         "title, c.metadata",
         "conversations c WHERE c.id = tasks.conversation AND last_turn = tasks.id",
@@ -133,6 +134,7 @@ impl Rows<'_> {
         } else {
             "= ?1"
         };
+
         let query = format!(
             "SELECT {key}, ({number})::bigint FROM {table} WHERE {by} {matches} AND {key} > ?2 ORDER BY {by}, {key} LIMIT {ROWS_MAX}"
         );
@@ -185,14 +187,17 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
         .sum(store, &task_bytes())
         .await?;
     bytes += owned("agents", "owner").sum(store, &agent_bytes()).await?;
+
     let has_sent =
         "coalesce((SELECT 1 FROM messages WHERE from_agent = agents.id ORDER BY from_agent, seq LIMIT 1),
         (SELECT 1 FROM schedules WHERE client = agents.id ORDER BY client, id LIMIT 1),
         (SELECT 1 FROM files WHERE client = agents.id ORDER BY client, id LIMIT 1),
         (SELECT 1 FROM negotiations WHERE client = agents.id ORDER BY client, listed_as LIMIT 1)) = 1";
+
     for agent in owned("agents", "owner").keys_where(store, has_sent).await? {
         bytes += sent_by(store, agent).await?;
     }
+
     if owner.is_some() {
         // A channel's `bytes` and a message's `bytes_end` count from the channel's beginning.
         let history = format!(
@@ -205,10 +210,12 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
             .sum(store, &format!("({history}) + {jobs} + {questions}"))
             .await?;
     }
+
     Ok(bytes + Box::pin(instances(store, owner)).await?)
 }
 
-/// Other tasks for an end user are the backend's or a worker's doing. The user only adds messages and answers to those.
+/// Other tasks for an end user are the backend's or a worker's doing. The user only adds messages
+/// and answers to those.
 fn has_message(record: &Json) -> bool {
     record
         .parse()
@@ -227,6 +234,7 @@ pub async fn of_end_user(
         total("content", "notes WHERE task = tasks.id"),
         total("part", "server_parts WHERE task = tasks.id")
     );
+
     let files = format!(
         "SELECT coalesce(sum({}), 0)::bigint FROM files WHERE client = ?1 AND external_client = ?2",
         file_bytes()
@@ -237,6 +245,7 @@ pub async fn of_end_user(
             .count(&files, &values![client, &owner])
             .await))
         .await?;
+
     let mut usage = EndUserUsage {
         bytes,
         open_turns: 0,
@@ -254,11 +263,13 @@ pub async fn of_end_user(
                 row.take()?,
             ))
         };
+
         let rows: Vec<(TaskId, u64, u64, Option<Json>, u64)> = store
             .read(transaction!(|sql| sql
                 .many(&query, &values![&name, client, after], read)
                 .await))
             .await?;
+
         for (_, bytes, open, record, reply_bytes) in &rows {
             if record.as_ref().is_some_and(has_message) {
                 usage.bytes += bytes;
@@ -271,6 +282,7 @@ pub async fn of_end_user(
                 usage.bytes += reply_bytes;
             }
         }
+
         let Some((last, ..)) = rows.get(ROWS_MAX - 1) else {
             return Ok(usage);
         };
@@ -286,6 +298,7 @@ async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
         key: "seq",
         first: Value::Int(0),
     };
+
     let schedules = Rows {
         table: "schedules",
         by: "client",
@@ -293,6 +306,7 @@ async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
         key: "id",
         first: FIRST_ID,
     };
+
     let files = Rows {
         table: "files",
         by: "client",
@@ -300,6 +314,7 @@ async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
         key: "id",
         first: FIRST_ID,
     };
+
     let negotiations = Rows {
         table: "negotiations",
         by: "client",
@@ -317,6 +332,7 @@ async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
             &format!("{RECORD_BYTES} + {}", lengths("definition")),
         )
         .await?;
+
     bytes += files.sum(store, &file_bytes()).await?;
     Ok(bytes
         + negotiations
@@ -339,6 +355,7 @@ async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
             .many(&list, &[owner.into()], |row| row.take())
             .await))
         .await?;
+
     let timers = total(
         "body",
         "hosted_timers t WHERE t.class = i.class AND t.name = i.name",
@@ -347,6 +364,7 @@ async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
         "{ROW_BYTES} + {} + pages * {PAGE_BYTES} + {timers}",
         lengths("state")
     );
+
     let mut bytes = 0;
     for class in classes {
         let rows = Rows {
@@ -358,5 +376,6 @@ async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
         };
         bytes += rows.sum(store, &instance).await?;
     }
+
     Ok(bytes)
 }

@@ -18,7 +18,8 @@ use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 /// The key of all that has no owner.
 pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
 
-/// The owner that the instances of the class `c` count against. Anybody can create instances of an open class.
+/// The owner that the instances of the class `c` count against. Anybody can create instances of an
+/// open class.
 const CLASS_OWNER: &str = "CASE WHEN c.needs_credential OR c.access_min > 0
     THEN coalesce((SELECT id FROM users WHERE id = c.owner), (SELECT a.owner FROM agents a WHERE a.id = c.owner)) END";
 
@@ -50,6 +51,7 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
             .await
             .map(drop);
     }
+
     // When two counts run at once, the first to end is kept.
     let save = "UPDATE storage_usage SET bytes = bytes - ?2 + ?4, counted_at = greatest(?5, counted_at + 1), earliest_at = ?6,
             due_at = CASE WHEN due_at = earliest_at THEN ?6::bigint ELSE ?7::bigint END
@@ -61,6 +63,7 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
         earliest_at,
         due_at,
     } = count;
+
     sql.execute(
         save,
         &values![
@@ -86,6 +89,7 @@ async fn totals(sql: &Sql<'_>, quota: u64) -> Result<UsageTotals, Failure> {
         "SELECT coalesce(sum(bytes) FILTER (WHERE owner <> ?1), 0)::bigint, coalesce(sum(bytes) FILTER (WHERE owner = ?1), 0)::bigint,
             count(*) FILTER (WHERE owner <> ?1 AND bytes >= ?2 AND ?2 > 0), ({size}) FROM storage_usage"
     );
+
     let read = |row: &mut Row<'_>| {
         Ok(UsageTotals {
             owned_bytes: row.take()?,

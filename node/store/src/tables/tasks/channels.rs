@@ -1,5 +1,5 @@
-//! Task channels: chunks in both directions, progress and checkpoints. Every change locks the task's row, so both
-//! directions, the task's status and its provider stay as they were read.
+//! Task channels: chunks in both directions, progress and checkpoints. Every change locks the
+//! task's row, so both directions, the task's status and its provider stay as they were read.
 
 use std::collections::HashMap;
 
@@ -43,6 +43,7 @@ fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
         bytes: row.take()?,
         closing: None,
     };
+
     let (checksum, total_size): (Option<[u8; 32]>, Option<u64>) = (row.take()?, row.take()?);
     let closing = checksum.zip(total_size);
     let closing = closing.map(|(sum, total_size)| Closing {
@@ -77,6 +78,7 @@ pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure>
     let found = streams(sql, Value::ids([id])).await?;
     let of = |direction| found.iter().find(|((_, of), ..)| *of == direction);
     let state = |direction| of(direction).map_or_else(StreamState::default, |(_, state, _)| *state);
+
     // A stream without a row has not started.
     let heard_by = |direction| of(direction).map_or(Some(NOBODY), |(.., by)| *by);
     Ok(ChannelState {
@@ -128,6 +130,7 @@ async fn known(
             Checksum::from_bytes(row.take()?),
         ))
     };
+
     Ok(sql
         .each_returning(query, &rows, read)
         .await?
@@ -145,6 +148,7 @@ pub async fn put_chunks(
     of.sort_unstable();
     of.dedup();
     let of = Value::ids(of);
+
     // Read after locking, to see rows that another transaction just added.
     let tasks = lock(sql, of.clone()).await?;
     let streams = streams(sql, of)
@@ -152,6 +156,7 @@ pub async fn put_chunks(
         .into_iter()
         .map(|(of, state, _)| (of, state))
         .collect();
+
     let mut batch = Batch {
         tasks,
         streams,
@@ -160,6 +165,7 @@ pub async fn put_chunks(
     };
     let results: Vec<_> = puts.iter().map(|put| batch.take(put, bounds)).collect();
     let mut new = Vec::new();
+
     for (put, result) in puts.iter().zip(&results) {
         if let Ok(Taken::New(nth)) = result {
             let task = put.task;
@@ -178,24 +184,29 @@ pub async fn put_chunks(
             new.push(Vec::from(row));
         }
     }
+
     if new.is_empty() {
         return Ok(results);
     }
+
     let insert =
         "INSERT INTO task_channel_chunks (task, direction, seq, nth, digest, is_base64, content)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     sql.each(insert, &new).await?;
+
     for (task, direction) in &batch.grown {
         if let Some(state) = batch.streams.get(&(*task, *direction)) {
             put_stream(sql, *task, *direction, state).await?;
         }
     }
+
     let grown = Value::ids(batch.grown.iter().map(|(task, _)| *task));
     sql.execute(
         "UPDATE tasks SET has_chunks = true WHERE id = ANY(?1) AND has_chunks = false",
         &[grown],
     )
     .await?;
+
     if !batch.begun.is_empty() {
         writes::begin(sql, &batch.begun).await?;
     }
@@ -219,6 +230,7 @@ async fn put_stream(
         bytes,
         ..
     } = *state;
+
     sql.execute(
         put,
         &values![task, direction, base, last_seq, chunks, bytes, NOBODY],
@@ -246,18 +258,21 @@ pub async fn read_chunks(
         } => ("seq", after.map_or(-1, whole), whole(nth_max), Some(than)),
         ChunkRange::ByArrival { after } => ("nth", whole(after), i64::MAX, None),
     };
+
     let late = match than {
         Some(_) => {
             "AND seq < ?5 AND nth > (SELECT nth FROM task_channel_chunks WHERE task = ?1 AND direction = ?2 AND seq = ?5)"
         }
         None => "",
     };
+
     let mut values = Vec::from(values![task, direction.number(), after, nth_max]);
     values.extend(than.map(Value::from));
     let chunks = format!(
         "SELECT nth, seq, is_base64, content FROM task_channel_chunks
          WHERE task = ?1 AND direction = ?2 AND {order} > ?3 AND nth <= ?4 {late} ORDER BY {order}"
     );
+
     let read = |row: &mut Row<'_>| {
         let nth = row.take()?;
         let seq = row.take()?;
@@ -271,6 +286,7 @@ pub async fn read_chunks(
             },
         })
     };
+
     let query = match sql.dialect() {
         // SQLite reads rows lazily, so the query needs no byte limit.
         Dialect::Sqlite => chunks,
@@ -288,6 +304,7 @@ pub async fn read_chunks(
             )
         }
     };
+
     // The per-row overhead bounds the number of empty chunks.
     sql.within(
         &query,
@@ -319,6 +336,7 @@ pub async fn close(
         Ok(begins) => begins,
         Err(refusal) => return Ok(Err(refusal)),
     };
+
     let found = streams(sql, Value::ids([task]))
         .await?
         .into_iter()
@@ -326,6 +344,7 @@ pub async fn close(
     if found.map_or_else(StreamState::default, |(_, state, _)| state) != checked {
         return Err(StoreError::Conflict.into());
     }
+
     put_stream(sql, task, direction, &checked).await?;
     let end = "UPDATE task_channel_streams SET checksum = ?1, total_size = ?2, closed_at = ?3
         WHERE task = ?4 AND direction = ?5";
@@ -340,6 +359,7 @@ pub async fn close(
         ],
     )
     .await?;
+
     if begins {
         writes::begin(sql, &[(task, now)]).await?;
     }
@@ -372,6 +392,7 @@ pub async fn set_progress(
         Ok(false) => {}
         Err(refusal) => return Ok(Err(refusal)),
     }
+
     let set = "UPDATE tasks SET progress_percent = ?1, progress_message = ?2, updated_at = greatest(?3, updated_at + 1)
         WHERE id = ?4";
     sql.execute(
@@ -404,6 +425,7 @@ pub async fn set_checkpoint(
         sql.execute(keep, &values![task, new.seq, &new.state, now])
             .await?;
     }
+
     if is_new && begins {
         writes::begin(sql, &[(task, now)]).await?;
     }

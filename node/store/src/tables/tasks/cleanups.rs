@@ -1,10 +1,12 @@
-//! The table `cleanups`. Its rows change only while their task is locked, so the end of a task sees all of them.
+//! The table `cleanups`. Its rows change only while their task is locked, so the end of a task sees
+//! all of them.
 //!
-//! A worker stores a cleanup by renewing its claim. The batch that ends the task turns the rows into tasks, and reads
-//! this table only if the task has `has_cleanups`. Cleanup tasks belong to no tree or conversation. They run one at a
-//! time, because the end of each one releases the next.
+//! A worker stores a cleanup by renewing its claim. The batch that ends the task turns the rows
+//! into tasks, and reads this table only if the task has `has_cleanups`. Cleanup tasks belong to no
+//! tree or conversation. They run one at a time, because the end of each one releases the next.
 //!
-//! The ended task's outcome is read again whenever a cleanup is claimed, so an erasure has no copy of it to find.
+//! The ended task's outcome is read again whenever a cleanup is claimed, so an erasure has no copy
+//! of it to find.
 
 use std::collections::HashSet;
 
@@ -25,7 +27,8 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 
 const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input";
 
-/// Stores a batch's changes to cleanups. Returns the new jobs for the cleanups of the tasks that the batch has ended.
+/// Stores a batch's changes to cleanups. Returns the new jobs for the cleanups of the tasks that
+/// the batch has ended.
 pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Job>, Failure> {
     let mut ended = Vec::new();
     let mut reads = Vec::new();
@@ -33,19 +36,23 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
         let Some(task) = job.task().filter(|task| task.has_cleanups()) else {
             continue;
         };
+
         for effect in &job.effects {
             if let Effect::Cleanup(change) = effect {
                 store(sql, job.id, change).await?;
             }
         }
+
         if job.has_just_ended() {
             ended.push(task);
             reads.push(pending(sql, job.id));
         }
     }
+
     if ended.is_empty() {
         return Ok(Vec::new());
     }
+
     let found = sql.pipelined(reads).await?;
     let (mut new, mut submitted) = (Vec::new(), Vec::new());
     for (task, pending) in ended.into_iter().zip(found) {
@@ -54,10 +61,12 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
             new.push(Job::new_task(cleanup.into()));
         }
     }
+
     let held: HashSet<TaskId> = new.iter().filter_map(Job::next_cleanup).collect();
     for job in &mut new {
         job.hold_if(held.contains(&job.id));
     }
+
     sql.defer_each(
         "UPDATE cleanups SET submitted = ?3 WHERE task IN (?1) AND id = ?2",
         &submitted,
@@ -128,7 +137,8 @@ async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<Use
     sql.many(query, &values![task], read).await
 }
 
-/// Gives a retry the cleanups and withdrawals whose steps it will replay instead of running. Its steps must be stored already.
+/// Gives a retry the cleanups and withdrawals whose steps it will replay instead of running. Its
+/// steps must be stored already.
 pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), Failure> {
     let kept = "SELECT key FROM steps WHERE task = ?1 AND status = 'completed'";
     let kept = sql
@@ -136,6 +146,7 @@ pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<
             Ok(hash_of(&row.take::<String>()?))
         })
         .await?;
+
     let copy = format!(
         "INSERT INTO cleanups (task, withdrawn_by, {COLUMNS})
         SELECT ?1::uuid, CASE WHEN withdrawn_by = ANY(?3) THEN withdrawn_by END, {COLUMNS} FROM cleanups
@@ -171,6 +182,7 @@ pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<CleanupView>, Failu
             None if has_ended => CleanupStatus::Skipped,
             None => CleanupStatus::Pending,
         };
+
         Ok(CleanupView {
             id: shown_id(row.take()?),
             capability: row.take()?,

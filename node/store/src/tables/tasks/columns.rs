@@ -1,5 +1,6 @@
-//! The columns of a task, declared once. Reading, writing and every list of columns go through [`Columns`] by name, so
-//! a field without its column, or a column without its field or its migrations, does not compile.
+//! The columns of a task, declared once. Reading, writing and every list of columns go through
+//! [`Columns`] by name, so a field without its column, or a column without its field or its
+//! migrations, does not compile.
 
 use std::sync::LazyLock;
 
@@ -81,6 +82,7 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
         .into_iter()
         .chain(parent.filter(|_| parent != root))
         .collect();
+
     let links = Links {
         conversation: cells.conversation.get()?,
         ancestors,
@@ -150,6 +152,7 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         progress,
         queue,
     } = task;
+
     let links = queue.as_ref().map(|record| &record.links);
     Columns {
         id: (*id).into(),
@@ -239,7 +242,8 @@ pub static INSERT: LazyLock<String> = LazyLock::new(|| {
     format!("INSERT INTO tasks ({columns}) VALUES ({})", marks(&columns))
 });
 
-/// A task with a stream counts as having chunks from the start, so that its first chunk does not rewrite its row.
+/// A task with a stream counts as having chunks from the start, so that its first chunk does not
+/// rewrite its row.
 pub fn inserted(task: &Task, has_stream: bool) -> Vec<Value<'_>> {
     let mut row = values_of(task).all();
     row.extend(values![task.payment.request.as_ref(), has_stream]);
@@ -268,7 +272,8 @@ pub fn updated(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
     row
 }
 
-/// Takes [`charged`]. SQLite rewrites every index of a column that an `UPDATE` names, even if the value stays the same.
+/// Takes [`charged`]. SQLite rewrites every index of a column that an `UPDATE` names, even if the
+/// value stays the same.
 pub const UPDATE_CHARGED: &str = "UPDATE tasks SET updated_at = ?2, queue = ?3 WHERE id IN (?1)";
 
 /// The columns that a charge changes.

@@ -1,5 +1,5 @@
-//! Substitutes for the damaged documents of a job, so that it fails no batch. A job without its state, its queue record
-//! or its input cannot go on, and is cancelled.
+//! Substitutes for the damaged documents of a job, so that it fails no batch. A job without its
+//! state, its queue record or its input cannot go on, and is cancelled.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -62,7 +62,8 @@ pub fn work(cell: Cell<'_>, job: TaskId) -> Result<Work, Failure> {
         .unwrap_or_else(substitute))
 }
 
-/// Reads `tasks.queue`. A substitute gets `links`, so that the task's end and erasure still reach its relatives.
+/// Reads `tasks.queue`. A substitute gets `links`, so that the task's end and erasure still reach
+/// its relatives.
 pub fn record(
     cell: Cell<'_>,
     task: TaskId,
@@ -71,6 +72,7 @@ pub fn record(
     if matches!(cell, Cell::Null) {
         return Ok(None);
     }
+
     let substitute = || {
         let mut record = QueueRecord::named(NOBODY, Timestamp::default(), None);
         record.terms.policy.tries_max = NO_TRIES;
@@ -92,6 +94,7 @@ pub fn mark(mut job: Job) -> Job {
     if !has_lost_state && !has_lost_record && !job.task().is_some_and(damage::in_task) {
         return job;
     }
+
     let review_ms = policy.map_or(0, |policy| policy.review_ms);
     match (job.work.status(), job.task().and_then(|task| task.ended_at)) {
         // A completed task keeps its entry only until its price is paid.
@@ -101,6 +104,7 @@ pub fn mark(mut job: Job) -> Job {
         (status, _) if status.is_final() => {}
         _ => job.work.cancellation = Some((Timestamp::default(), damage::ending().document)),
     }
+
     job
 }
 

@@ -25,7 +25,8 @@ const PREVIEW_BYTES: usize = 200;
 /// Whether a record of the task `?1` has taken the event `e`.
 const IS_TAKEN: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
-/// Whether the task `?1` has the event `e`. A task still lists an event that is withheld from a later retry.
+/// Whether the task `?1` has the event `e`. A task still lists an event that is withheld from a
+/// later retry.
 const IS_VISIBLE: &str =
     "body IS NOT NULL AND (withheld_from IS NULL OR e.task <> ?1 AND withheld_from > ?1)";
 
@@ -47,7 +48,8 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, Failure> {
     })
 }
 
-/// The task under which a task's events are stored, and the number of its last one. Only an ended task can have a retry.
+/// The task under which a task's events are stored, and the number of its last one. Only an ended
+/// task can have a retry.
 async fn source(sql: &Sql<'_>, task: TaskId, status: TaskStatus) -> Result<(TaskId, u32), Failure> {
     if status.is_final() {
         retries::events_of(sql, task).await
@@ -68,6 +70,7 @@ async fn page(
     } else {
         "?3::text IS NULL"
     };
+
     let untaken = if filter.only_untaken {
         format!("NOT {IS_TAKEN}")
     } else {
@@ -78,6 +81,7 @@ async fn page(
         WHERE task = ?4 AND number > ?2 AND number <= ?5 AND {of_name} AND {IS_VISIBLE} AND {untaken}
         ORDER BY number LIMIT {PAGE_EVENTS_MAX}"
     );
+
     let asked = values![task, filter.after, filter.name.as_ref(), holder, last];
     let sizes: Vec<(i64, usize)> = sql
         .many(&sizes, &asked, |row| Ok((row.take()?, row.take()?)))
@@ -91,9 +95,11 @@ async fn page(
         bytes += size;
         numbers.push(number);
     }
+
     if numbers.is_empty() {
         return Ok(Vec::new());
     }
+
     let list = format!(
         "{} WHERE task = ?3 AND number = ANY(?2) ORDER BY number",
         select("body")
@@ -140,6 +146,7 @@ fn recipients_query(
         asked.push(value);
         format!("?{}", asked.len())
     };
+
     let mut conditions = selection::conditions(
         "tasks",
         &Selection {
@@ -148,9 +155,11 @@ fn recipients_query(
         },
         &mut bind,
     );
+
     if let Some(owner) = owner {
         conditions.push(format!("client_owner = {}", bind(owner.into())));
     }
+
     if let Some(client) = client {
         let client = bind(client.into());
         conditions.push(match owner {
@@ -162,6 +171,7 @@ fn recipients_query(
             None => format!("client = {client}"),
         });
     }
+
     let query = format!(
         "SELECT id, client_owner FROM tasks WHERE id > ?1 AND status <> 'completed'
             AND (status <> 'cancelled' OR strpos(queue, '\"is_orphaned\":true') > 0)
@@ -182,6 +192,7 @@ async fn callback_secret(
     if !sql.exists(lock, &values![task]).await? {
         return Err(StoreError::NotFound.into());
     }
+
     let known = "SELECT secret FROM callbacks WHERE task = ?1 AND name = ?2";
     let known: Option<String> = sql
         .optional(known, &values![task, name], |row| row.take())
@@ -189,6 +200,7 @@ async fn callback_secret(
     if let Some(secret) = known {
         return Ok(secret);
     }
+
     if sql
         .count(
             "SELECT count(*) FROM callbacks WHERE task = ?1",
@@ -199,6 +211,7 @@ async fn callback_secret(
     {
         return Err(StoreError::LimitReached.into());
     }
+
     let insert = "INSERT INTO callbacks (id, task, name, secret) VALUES (?1, ?2, ?3, ?4)";
     sql.execute(
         insert,
@@ -208,7 +221,8 @@ async fn callback_secret(
     Ok(new.reveal().to_owned())
 }
 
-/// A task's next provider must not read what has come for the one before, nor that one keep a way into the task.
+/// A task's next provider must not read what has come for the one before, nor that one keep a way
+/// into the task.
 pub async fn drop_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
     sql.execute("DELETE FROM callbacks WHERE task = ?1", &values![task])
         .await?;

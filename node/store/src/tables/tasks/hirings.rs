@@ -105,6 +105,7 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
         .status
         .check_retry()
         .map_err(|_| StoreError::Conflict)?;
+
     create_task(sql, task, None).await?;
     sql.execute(
         jobs::EXTEND_TIMELINE,
@@ -119,6 +120,7 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
         ],
     )
     .await?;
+
     let hire = "UPDATE hirings SET task = ?1, updated_at = greatest(?2, updated_at) WHERE id = ?3";
     sql.execute(hire, &values![task.id, task.created_at, id])
         .await?;

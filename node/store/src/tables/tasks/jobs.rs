@@ -1,5 +1,5 @@
-//! Stores what the life cycle has decided. Every creation of a task and every change of its status is written by
-//! [`save`], together with its timeline, queue entry, counts, money and webhooks.
+//! Stores what the life cycle has decided. Every creation of a task and every change of its status
+//! is written by [`save`], together with its timeline, queue entry, counts, money and webhooks.
 
 mod endings;
 pub mod entries;
@@ -93,23 +93,27 @@ async fn write_rows(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
         queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
     );
+
     let Some(Assumptions {
         rules_version,
         has_webhooks,
     }) = queue.assumptions
     else {
-        // Reading the version waits for a change of the rules, which may be counting the ended task as open.
+        // Reading the version waits for a change of the rules, which may be counting the ended task
+        // as open.
         let version = if jobs.iter().any(Job::has_just_ended) {
             rules_version::VERSION
         } else {
             "0"
         };
+
         let query = format!("SELECT EXISTS ({}), {version}", webhooks::ANY);
         return Ok(writes
             .run_with(sql, &query, |row| row.take())
             .await?
             .unwrap_or(false));
     };
+
     let mut condition = format!("{} = ?1", rules_version::VERSION);
     condition.extend((!has_webhooks).then(|| format!(" AND NOT EXISTS ({})", webhooks::ANY)));
     writes
@@ -136,6 +140,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
         &columns::INSERT,
         new().map(|(job, task)| columns::inserted(task, has_stream(job))),
     );
+
     let (charged, others): (Vec<_>, Vec<_>) = stored().partition(|(job, _)| has_only_charged(job));
     writes.add(
         &columns::UPDATE,
@@ -143,6 +148,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
             .iter()
             .map(|(job, task)| columns::updated(task, job.last_seq == Some(0))),
     );
+
     writes.add(
         columns::UPDATE_CHARGED,
         charged.iter().map(|(_, task)| columns::charged(task)),
@@ -152,6 +158,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
             .iter()
             .map(|(name, value)| (tag_id(name, value), task.id))
     });
+
     let chains =
         new().filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
     let errors = jobs
@@ -166,6 +173,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
             .chain(errors)
             .map(|(tag, task)| Vec::from(values![tag, task])),
     );
+
     // Every claim of a stream draws a higher epoch, and so fences off the node that created it.
     writes.add(
         "INSERT INTO streams (task, epoch, first_seq, last_seq, producer_node) VALUES (?1, ?2, 1, 0, ?3)",
@@ -174,6 +182,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
             Vec::from(values![job.id, owner.map_or(0, |_| CREATED_EPOCH), owner])
         }),
     );
+
     writes.add(
         "UPDATE streams SET closed = true WHERE task IN (?1)",
         stored()
@@ -192,6 +201,7 @@ fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
         } else {
             &mut later
         };
+
         for (nth, event) in (1_u32..).zip(history::timeline(job)) {
             rows.push(Vec::from(values![
                 job.id,
@@ -204,6 +214,7 @@ fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
             ]));
         }
     }
+
     writes.add("INSERT INTO timeline (task, entry, at, event, agent, reason, message) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)", first);
     writes.add(EXTEND_TIMELINE, later);
 }
@@ -226,6 +237,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
                     Box::pin(cleanups::copy_to_retry(sql, inheritance.from, job.id)).await?;
                 }
             }
+
             if let Some(old) = retry_of {
                 Box::pin(retries::add(sql, old, job.id)).await?;
             }
@@ -236,6 +248,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
                     .map(|hiring| Vec::from(values![hiring, task.provider, now])),
             );
         }
+
         let keeps_steps = job.record().is_some_and(|record| record.recorded.is_some());
         if !keeps_steps
             && job
@@ -245,6 +258,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
         {
             Box::pin(events::drop_callbacks(sql, job.id)).await?;
         }
+
         if job.effects.contains(&Effect::DeadLetter) {
             dead.push(Vec::from(values![task.client, task.id]));
         }
@@ -308,5 +322,6 @@ async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> 
             ));
         }
     }
+
     webhooks::queue_each(sql, &events).await
 }

@@ -1,4 +1,5 @@
-//! The tables of tasks. `columns` maps a task to its row, and `jobs` writes what the lifecycle has decided.
+//! The tables of tasks. `columns` maps a task to its row, and `jobs` writes what the lifecycle has
+//! decided.
 //!
 //! `reads` loads tasks. The filters of task lists are in `selection` and in `tables::lists`.
 
@@ -55,6 +56,7 @@ impl TaskStore for SqlStore {
                 return Ok(task);
             }
         }
+
         self.read(transaction!(|sql| reads::task(sql, id).await))
             .await
     }

@@ -1,5 +1,5 @@
-//! Catch-up on missed task events: each agent's or user's read position, and the changes since. Every query uses an
-//! index, so the length of the history does not matter.
+//! Catch-up on missed task events: each agent's or user's read position, and the changes since.
+//! Every query uses an index, so the length of the history does not matter.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{NewsStore, StoreResult};
@@ -21,8 +21,8 @@ fn id_of(reader: Owner) -> [u8; 16] {
     }
 }
 
-/// A reader's catch-up query. Parameters: the reader, its read position, the limit per kind and, for a user, the lowest
-/// task id created after that position.
+/// A reader's catch-up query. Parameters: the reader, its read position, the limit per kind and,
+/// for a user, the lowest task id created after that position.
 fn query(reader: Owner) -> String {
     let part = |task: &str, (which, at): (u8, &str), (by, given_at): (&str, &str), rest: &str| {
         format!(
@@ -32,6 +32,7 @@ fn query(reader: Owner) -> String {
     let nobody = "NULL::uuid";
     let always = "NULL::bigint";
     let last_by = "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
+
     // A cancellation is reported only to a provider that started the task or was notified of it.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
         (SELECT max(at) FROM timeline WHERE task = tasks.id AND event IN ('task_created', 'task_reassigned')) END";
@@ -66,6 +67,7 @@ fn read_news(row: &mut Row<'_>) -> Result<TaskNews, Failure> {
         task,
         change: Change::from_parts(which, at.unix_ms()),
     };
+
     Ok(TaskNews {
         notice,
         at,
@@ -115,6 +117,7 @@ pub async fn note(sql: &Sql<'_>, node: &str, all: &[(Owner, NoticeCursor)]) -> R
             heard.notices_to_bytes()
         ])
     };
+
     let rows: Vec<_> = all.iter().map(row).collect();
     let insert = "INSERT INTO heard (reader, node, until, notices) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (reader, node) DO UPDATE SET until = excluded.until, notices = excluded.notices";
@@ -128,6 +131,7 @@ pub async fn note(sql: &Sql<'_>, node: &str, all: &[(Owner, NoticeCursor)]) -> R
             ])
         })
         .collect();
+
     sql.each(
         "DELETE FROM heard WHERE reader = ?1 AND until < ?2",
         &others,

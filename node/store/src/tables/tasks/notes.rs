@@ -35,6 +35,7 @@ pub async fn add_note(
     {
         return Err(StoreError::NotFound.into());
     }
+
     if sql
         .count("SELECT count(*) FROM notes WHERE task = ?1", &values![task])
         .await?
@@ -42,6 +43,7 @@ pub async fn add_note(
     {
         return Err(StoreError::LimitReached.into());
     }
+
     insert_note(sql, task, note).await
 }
 

@@ -1,4 +1,5 @@
-//! Reads tasks and their timelines. Lists load large inputs one by one, so that they cannot fill the memory.
+//! Reads tasks and their timelines. Lists load large inputs one by one, so that they cannot fill
+//! the memory.
 
 use muster_actors::ports::store::{Page, PageRequest, TaskFilter};
 use muster_protocol::base::ids::TaskId;
@@ -41,16 +42,19 @@ pub async fn fill_page(sql: &Sql<'_>, mut page: Page<Task>) -> Result<Page<Task>
             page.next = page.items.last().map(|task| *task.id.as_bytes());
             break;
         }
+
         let task = &mut page.items[at];
         if task.input_omitted {
             *task = self::task(sql, task.id).await?;
         }
+
         bytes += task.input_bytes()
             + task
                 .output
                 .as_ref()
                 .map_or(0, |output| output.as_bytes().len());
     }
+
     Ok(page)
 }
 

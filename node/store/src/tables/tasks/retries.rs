@@ -1,15 +1,16 @@
 //! The identity that a task shares with its retries. `retry_links` joins them into a *chain*.
 //!
-//! Events and callback URLs belong to the chain, and are stored once, under its last task. Whatever names an earlier task
-//! finds the current one through [`current_query`]: an event, another retry, a parent's retry, or a schedule's check of
-//! its last run.
+//! Events and callback URLs belong to the chain, and are stored once, under its last task. Whatever
+//! names an earlier task finds the current one through [`current_query`]: an event, another retry,
+//! a parent's retry, or a schedule's check of its last run.
 //!
-//! A retry with `from` beside another that is still open is a *fork*. It begins a second chain, with a snapshot of the events.
+//! A retry with `from` beside another that is still open is a *fork*. It begins a second chain,
+//! with a snapshot of the events.
 //!
-//! `protocol/src/tasks/record/retry.rs` says which fields a retry keeps. A retry keeps its place in the task tree, and
-//! inherits the children, steering messages and files of its predecessors. Step records are copied in the transaction
-//! that stores the retry, because each task has its own history. Retention keeps a task and its children until its retry
-//! has completed.
+//! `protocol/src/tasks/record/retry.rs` says which fields a retry keeps. A retry keeps its place in
+//! the task tree, and inherits the children, steering messages and files of its predecessors. Step
+//! records are copied in the transaction that stores the retry, because each task has its own
+//! history. Retention keeps a task and its children until its retry has completed.
 
 mod events;
 
@@ -18,15 +19,16 @@ use muster_protocol::base::ids::TaskId;
 use self::events::Handover;
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Defines `later`: the task in the SQL expression `task`, and all that follow it in its chain or in forks.
+/// Defines `later`: the task in the SQL expression `task`, and all that follow it in its chain or
+/// in forks.
 fn later_query(task: &str) -> String {
     format!(
         "WITH RECURSIVE later (id) AS (SELECT {task} UNION ALL SELECT l.retry FROM later JOIN retry_links l ON l.task = later.id)"
     )
 }
 
-/// A query for the task that carries the work of `task` on. Where there are forks, it prefers an open one, then one that has
-/// completed, and then the newest.
+/// A query for the task that carries the work of `task` on. Where there are forks, it prefers an
+/// open one, then one that has completed, and then the newest.
 pub fn current_query(task: &str) -> String {
     format!(
         "{} SELECT id FROM later WHERE NOT EXISTS (SELECT 1 FROM retry_links l WHERE l.task = later.id AND l.is_fork = false)
@@ -52,7 +54,8 @@ async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, Failure>
     sql.many(query, &values![task], |row| row.take()).await
 }
 
-/// The task under which an ended task's events are stored, and the number of the last one that came before its retry.
+/// The task under which an ended task's events are stored, and the number of the last one that came
+/// before its retry.
 pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Failure> {
     let query = "SELECT last_event FROM retry_links WHERE task = ?1 AND last_event IS NOT NULL";
     match sql
@@ -64,7 +67,8 @@ pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Fai
     }
 }
 
-/// Locks the last task of the chain. An event is then either stored before the chain grows, or finds the new retry.
+/// Locks the last task of the chain. An event is then either stored before the chain grows, or
+/// finds the new retry.
 async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<Handover, Failure> {
     let mut locked = old;
     loop {
@@ -83,7 +87,8 @@ async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<Handover,
     }
 }
 
-/// Adds a new retry of `old`, whose step records must be stored already. `NotFound` means that `old` was deleted meanwhile.
+/// Adds a new retry of `old`, whose step records must be stored already. `NotFound` means that
+/// `old` was deleted meanwhile.
 pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure> {
     let handover = lock_chain(sql, old, new).await?;
     let last_event = handover.give_events(sql).await?;
@@ -94,6 +99,7 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure>
             .await
             .map(drop);
     }
+
     let holder = handover.holder();
     // A link that is still there leads to a deleted retry.
     sql.execute(
@@ -101,6 +107,7 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure>
         &values![holder],
     )
     .await?;
+
     sql.execute(link, &values![new, holder, false, last_event])
         .await?;
     sql.execute(
@@ -108,6 +115,7 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure>
         &values![holder, new],
     )
     .await?;
+
     // Lists leave out the tasks in this table, and older nodes follow its column `retry`.
     let mark = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
     sql.execute(mark, &values![holder, new]).await.map(drop)
@@ -138,16 +146,19 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
             row.take::<bool>()?,
         ))
     };
+
     let Some((before, is_fork, is_erased)) = sql.optional(query, &values![retry], read).await?
     else {
         return Ok(());
     };
+
     let pair = values![before, retry];
     sql.execute(
         "UPDATE retry_links SET task = ?1 WHERE task = ?2 AND is_fork = true",
         &pair,
     )
     .await?;
+
     if let Some(next) = successors(sql, retry).await?.first() {
         sql.execute("DELETE FROM retry_links WHERE retry = ?1", &values![*next])
             .await?;
@@ -164,5 +175,6 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
         sql.execute("UPDATE callbacks SET task = ?1 WHERE task = ?2", &pair)
             .await?;
     }
+
     Ok(())
 }

@@ -78,8 +78,8 @@ pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<Str
     all
 }
 
-/// A child is continued by its root's retry, a hiring has a retry of its own, and that of an earlier turn would take its
-/// chat back.
+/// A child is continued by its root's retry, a hiring has a retry of its own, and that of an
+/// earlier turn would take its chat back.
 pub fn awaits_retry(table: &str) -> String {
     // PostgreSQL takes a bare `= 0` for very rare, and would then read and sort all failed tasks.
     format!(
@@ -90,7 +90,8 @@ pub fn awaits_retry(table: &str) -> String {
     )
 }
 
-/// The condition that a task in `table` may have an open question for its owner. It looks for text in the task's record.
+/// The condition that a task in `table` may have an open question for its owner. It looks for text
+/// in the task's record.
 pub fn asks_owner(table: &str, bind: Bind<'_>) -> String {
     let for_owner = bind(r#""to":"owner""#.to_owned().into());
     format!(
@@ -98,8 +99,9 @@ pub fn asks_owner(table: &str, bind: Bind<'_>) -> String {
     )
 }
 
-/// The condition that spares cleanups in a bulk cancellation, which would otherwise end those that it has just caused.
-/// A selection that names a capability means the cleanups of that capability too.
+/// The condition that spares cleanups in a bulk cancellation, which would otherwise end those that
+/// it has just caused. A selection that names a capability means the cleanups of that capability
+/// too.
 pub fn spares_cleanups(table: &str, action: &Action, selection: &Selection) -> Option<String> {
     (matches!(action, Action::Cancel) && selection.tags.get(tags::CAPABILITY).is_none())
         .then(|| format!("coalesce(strpos({table}.queue, '{{\"cleanup_of\":') <> 1, true)"))

@@ -73,12 +73,14 @@ pub async fn note(
         since,
         chunks,
     } = stall;
+
     // The lock makes a concurrent finish or reassignment wait, and then see the mark.
     let open = "SELECT 1 FROM tasks WHERE id = ?1 AND provider = ?2 AND status IN ('pending', 'in_progress')
         FOR NO KEY UPDATE";
     if !sql.exists(open, &values![task, provider]).await? {
         return Ok(None);
     }
+
     let insert = "INSERT INTO stalls (task, provider, since, chunks) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (task) DO UPDATE SET provider = excluded.provider, since = excluded.since, chunks = excluded.chunks
         WHERE stalls.provider <> excluded.provider";
@@ -89,6 +91,7 @@ pub async fn note(
     {
         return Ok(None);
     }
+
     let task = reads::brief(sql, task).await?;
     webhooks::queue_all(sql, || WebhookEvent::of_stall(&task, since, now)).await?;
     Ok(Some(task))

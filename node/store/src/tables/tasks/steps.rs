@@ -97,10 +97,12 @@ async fn page(
         .await?;
     let mut count = 0;
     let mut bytes = 0;
+
     while count < sizes.len().min(PAGE_RECORDS_MAX) && bytes < PAGE_BYTES {
         bytes += sizes[count].1;
         count += 1;
     }
+
     let next = sizes.get(count).map(|(number, _)| *number);
     let list = format!(
         "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3"
@@ -135,20 +137,24 @@ async fn list(sql: &Sql<'_>, task: TaskId, selection: StepSelection) -> Result<S
                 let notable = select("AND (status = 'failed' OR left_behind = true)", "DESC");
                 records.extend(sql.many(&notable, &asked, read_with_error).await?);
             }
+
             records.sort_by_key(|record| record.number);
             records.dedup_by_key(|record| record.number);
             records
         }
     };
+
     if records.is_empty() && matches!(selection, StepSelection::Notable { .. }) {
         return Ok(StepList::default());
     }
+
     let total = sql
         .count(
             "SELECT count(*) FROM steps WHERE task = ?1 AND number > 0",
             &values![task],
         )
         .await?;
+
     Ok(StepList {
         steps: outcomes::of_children(sql, task, records).await?,
         total,
@@ -188,6 +194,7 @@ async fn parked(
             ORDER BY w.id DESC LIMIT ?4)) ORDER BY id DESC",
         *WITHOUT_INPUT
     );
+
     let asked = values![
         agent.to_string(),
         owner,

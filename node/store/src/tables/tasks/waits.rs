@@ -1,4 +1,5 @@
-//! What waiting tasks store beside their rows: the server's parts, checkpoints, messages and new options.
+//! What waiting tasks store beside their rows: the server's parts, checkpoints, messages and new
+//! options.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, WaitStore};
@@ -32,7 +33,8 @@ use crate::tables::streams;
 /// Takes the place of a damaged part of the server.
 const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
 
-/// Writes these effects of a job. It must precede the job's own rows, which close an ended task's stream.
+/// Writes these effects of a job. It must precede the job's own rows, which close an ended task's
+/// stream.
 pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Failure> {
     let mut parts = Vec::new();
     for effect in &job.effects {
@@ -45,7 +47,8 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
                 new.answered_at
             ])),
             (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
-            // Drop what the worker has saved, or a client could read it by reassigning the task to an agent of its own.
+            // Drop what the worker has saved, or a client could read it by reassigning the task to
+            // an agent of its own.
             (Effect::Reassigned { .. }, subject) => {
                 let keeps_steps = matches!(subject, Subject::Task(task) if task.queue.as_ref().is_some_and(|record| record.recorded.is_some()));
                 let saved = ["worker_checkpoints", "turn_states"];
@@ -64,6 +67,7 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
             _ => {}
         }
     }
+
     let insert = "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.defer_each(insert, &parts).await?;
     if job.work.waits.parts > 0 && job.has_just_ended() {
@@ -74,6 +78,7 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
         sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id])
             .await?;
     }
+
     Ok(())
 }
 
@@ -83,6 +88,7 @@ async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Resu
     if damage::is_lost(&stored.input) {
         return Ok(());
     }
+
     let input = Json::of(&TurnInput {
         options: Some(options.clone()),
         ..TurnInput::of_task(&stored)
@@ -92,6 +98,7 @@ async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Resu
         &values![task.id, &input],
     )
     .await?;
+
     task.input_omitted = input.as_bytes().len() > REPEATED_INPUT_BYTES_MAX;
     task.input = if task.input_omitted {
         Json::null()
@@ -101,7 +108,8 @@ async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Resu
     Ok(())
 }
 
-/// Appends the server's parts that no owner has, since an ended stream gets no owner any more. Returns its last seq.
+/// Appends the server's parts that no owner has, since an ended stream gets no owner any more.
+/// Returns its last seq.
 async fn append_remaining(
     sql: &Sql<'_>,
     task: TaskId,
@@ -119,14 +127,17 @@ async fn append_remaining(
     {
         return Ok(last_seq);
     }
+
     let mut summary = Summary::default();
     streams::each_chunk(sql, task, |chunk| summary.add(chunk)).await?;
     let mut log = StreamLog::restore(last_seq, Vec::new());
     log.summarise(summary);
+
     for part in server_parts(sql, task, summary.server_parts).await? {
         let chunk = log.append(part.into_chunk(0), now);
         rows::insert(sql, &[(task, &chunk)]).await?;
     }
+
     sql.execute(
         "UPDATE streams SET last_seq = ?2 WHERE task = ?1",
         &values![task, log.last_seq()],
@@ -166,6 +177,7 @@ pub async fn last_seq(sql: &Sql<'_>, task: TaskId, count: u32) -> Result<u64, Fa
         .take(MISSING_MAX)
         .map(ServerPart::key)
         .collect();
+
     let log = Log::open(sql, task).await?;
     let appended = if keys.is_empty() {
         0
@@ -212,6 +224,7 @@ async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren
         .many(list, &values![parent], |row| Ok((row.take()?, row.take()?)))
         .await?;
     let mut queued = QueuedChildren::default();
+
     for (child, is_limited) in found {
         if is_limited {
             &mut queued.for_rule
@@ -220,6 +233,7 @@ async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren
         }
         .push(child);
     }
+
     Ok(queued)
 }
 
@@ -249,12 +263,14 @@ async fn separately_retried_descendant(
     root: TaskId,
 ) -> Result<Option<TaskId>, Failure> {
     let stored = reads::without_input(sql, root).await?;
-    // The end of a task that has not completed marks all of its open children as cancelled, so any other has joined it since.
+    // The end of a task that has not completed marks all of its open children as cancelled, so any
+    // other has joined it since.
     let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
             WHERE tree.ended_at IS NOT NULL AND c.status <> 'completed')
         SELECT id, (SELECT state FROM work WHERE work.id = tree.id) FROM tree
         WHERE ended_at IS NULL AND (SELECT strpos(queue, 'retry_of') FROM tasks WHERE tasks.id = tree.id) > 0";
+
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
         Ok(damaged::work(row.cell()?, id)?

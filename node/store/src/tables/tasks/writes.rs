@@ -1,4 +1,5 @@
-//! Creates, starts, ends and reassigns a task outside a batch. Every change of state first locks the row of its stream.
+//! Creates, starts, ends and reassigns a task outside a batch. Every change of state first locks
+//! the row of its stream.
 
 use std::collections::{HashMap, HashSet};
 
@@ -17,8 +18,8 @@ use super::reads::{self, task};
 use crate::sql::{Failure, Sql, values};
 use crate::tables::{streams, webhooks};
 
-/// Adds a new task in a transaction of its own. Returns its position if it waits for a worker; none waits below
-/// `floor`.
+/// Adds a new task in a transaction of its own. Returns its position if it waits for a worker; none
+/// waits below `floor`.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, Failure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
     if let Some(request) = &task.payment.request {
@@ -27,9 +28,11 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
         sql.execute(free, &values![request, task.created_at.plus_ms(-KEPT_MS)])
             .await?;
     }
+
     if job.needs_position() {
         positions::lock_party(sql, &job).await?;
     }
+
     let floors = HashMap::from([(job.lane, floor)]);
     let mut new = [job];
     let positions = Box::pin(positions::take(sql, &new, &floors, task.created_at)).await?;
@@ -46,6 +49,7 @@ pub async fn create_triggered(sql: &Sql<'_>, tasks: &[Task]) -> Result<(), Failu
     let Some(now) = tasks.last().map(|task| task.created_at) else {
         return Ok(());
     };
+
     let mut new: Vec<Job> = tasks
         .iter()
         .map(|task| Job::new_task(task.clone().into()))
@@ -87,12 +91,15 @@ async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failu
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
     let task = locks::direct(sql, finish.task).await?;
-    // The task has just joined its queue, and only a batch can end its children and its questions, or submit its cleanups.
+
+    // The task has just joined its queue, and only a batch can end its children and its questions,
+    // or submit its cleanups.
     if task.queue.as_ref().is_some_and(|record| {
         record.links.has_children || record.has_cleanups || record.waits.parts > 0
     }) {
         return Err(StoreError::Conflict.into());
     }
+
     // The provider may have found the task in a list, and worked on the substitute.
     let ending = if damage::in_task(&task) {
         damage::ending()
@@ -103,6 +110,7 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
         return Err(StoreError::Fenced.into());
     }
+
     Box::pin(save(
         sql,
         Job {
@@ -127,13 +135,16 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
         },
         reassign.now,
     )?;
+
     if head.is_none_or(|head| head.epoch != reassign.epoch) {
         return Err(StoreError::Fenced.into());
     }
+
     // The provider's pool has queued the task meanwhile.
     if job.record().is_some() {
         return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }
+
     Box::pin(save(sql, job, reassign.now)).await?;
     // With an input of any size, which the new provider is sent.
     let given = task(sql, reassign.task).await?;
@@ -141,13 +152,14 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
     Ok(given)
 }
 
-/// Starts pending tasks at the given times, and returns those that changed. Started tasks are left alone, because
-/// several paths can start one.
+/// Starts pending tasks at the given times, and returns those that changed. Started tasks are left
+/// alone, because several paths can start one.
 pub async fn begin(sql: &Sql<'_>, begun: &[(TaskId, Timestamp)]) -> Result<Vec<TaskId>, Failure> {
     let times: HashMap<TaskId, Timestamp> = begun.iter().copied().collect();
     let Some(latest) = times.values().copied().max() else {
         return Ok(Vec::new());
     };
+
     let mut pending = locks::pending(sql, times.keys().copied().collect()).await?;
     for job in &mut pending {
         let provider = job.task().ok_or(StoreError::NotFound)?.provider;
@@ -155,6 +167,7 @@ pub async fn begin(sql: &Sql<'_>, begun: &[(TaskId, Timestamp)]) -> Result<Vec<T
         job.apply(&Event::Start(provider), at, 0)
             .map_err(|_| StoreError::Conflict)?;
     }
+
     jobs::save(sql, &mut pending, &QueueChanges::default(), latest).await?;
     Ok(pending.iter().map(|job| job.id).collect())
 }
@@ -176,6 +189,7 @@ pub fn begin_streaming<'a>(
                 }
             }
         }
+
         Ok(wrong)
     })
 }

@@ -1,8 +1,8 @@
 //! What tasks have used.
 //!
-//! Usage reports share a transaction (`reports`). Each report adds rows for its task, and changes only the allowances and
-//! the budget that apply to the task. `sums` adds the rows up, page by page, when they are read. Stored bytes are counted
-//! in `tables::storage` instead.
+//! Usage reports share a transaction (`reports`). Each report adds rows for its task, and changes
+//! only the allowances and the budget that apply to the task. `sums` adds the rows up, page by
+//! page, when they are read. Stored bytes are counted in `tables::storage` instead.
 
 mod pages;
 mod reports;
@@ -39,6 +39,7 @@ impl UsageStore for SqlStore {
                 transaction!(|sql| reports::count(sql, &cache, &reports, locks, now).await);
             count.statements
         };
+
         let execution: Execution<'_> = match &self.database {
             Database::Embedded(database) => database.write(Vec::new(), statements(Locks::Wait)),
             Database::Postgres(database) => Box::pin(database.contention.write_shared(

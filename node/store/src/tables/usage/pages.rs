@@ -1,4 +1,5 @@
-//! Divides the rows that a sum needs into pages, so that no statement takes longer as the history grows.
+//! Divides the rows that a sum needs into pages, so that no statement takes longer as the history
+//! grows.
 
 use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -123,12 +124,14 @@ impl Scope {
                     return Ok(Some(tasks));
                 }
             }
+
             if let Some(owner) = self.owner
                 && self.time_after(sql, owner, 10 * most).await?.is_none()
             {
                 break;
             }
         }
+
         Ok(None)
     }
 
@@ -144,6 +147,7 @@ impl Scope {
                 .map(|tasks| Page::Tasks(tasks.to_vec()))
                 .collect());
         }
+
         let mut pages = Vec::new();
         // Under the lowest id, earlier releases stored what the workers of other owners reported.
         let mut next = Some(self.owner.unwrap_or_default());
@@ -159,6 +163,7 @@ impl Scope {
                 pages.push(Page::Period(owner, rest.from_ms, before_ms));
                 rest.from_ms = before_ms;
             }
+
             if self.owner.is_none() {
                 next = store
                     .read_scan(transaction!(|sql| owner_after_page(sql, owner).await))
@@ -166,6 +171,7 @@ impl Scope {
                 pages.push(Page::Owners(owner, next.unwrap_or([0xFF; 16])));
             }
         }
+
         Ok(pages)
     }
 }

@@ -1,5 +1,5 @@
-//! Counts many reports in one transaction: for their tasks, their budgets and their rules. It locks the tasks, then the
-//! allowances, and then the budgets.
+//! Counts many reports in one transaction: for their tasks, their budgets and their rules. It locks
+//! the tasks, then the allowances, and then the budgets.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -39,7 +39,8 @@ fn key_of(reported: &Reported) -> ReportKey {
     (reported.task, hash_of(&reported.report.id))
 }
 
-/// The tasks that a transaction has locked, so that they are not deleted before their new rows can be seen.
+/// The tasks that a transaction has locked, so that they are not deleted before their new rows can
+/// be seen.
 #[derive(Default)]
 struct Tasks {
     found: HashMap<TaskId, Task>,
@@ -62,6 +63,7 @@ impl Tasks {
             );
             ids.retain(|id| !self.busy.contains(id.as_bytes()));
         }
+
         if !ids.is_empty() {
             let query = format!(
                 "SELECT {} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR KEY SHARE",
@@ -71,6 +73,7 @@ impl Tasks {
             self.found
                 .extend(tasks.into_iter().map(|task| (task.id, task)));
         }
+
         Ok(())
     }
 
@@ -151,6 +154,7 @@ impl Counters {
             root,
             needs,
         } = charge;
+
         let mut metered = Vec::new();
         for need in needs {
             let state = self
@@ -163,6 +167,7 @@ impl Counters {
             };
             metered.push(Metered { need: *need, state });
         }
+
         let mut tree = root.map(|root| Tree {
             root: root.clone(),
             used: self.budgets.remove(&root.id).unwrap_or_default(),
@@ -171,11 +176,13 @@ impl Counters {
         let verdict = reported
             .report
             .decide(task, is_known, &mut metered, tree.as_mut(), now);
+
         for Metered { need, state } in metered {
             self.allowances
                 .entry(need.allowance)
                 .and_modify(|row| row.state = state);
         }
+
         self.budgets
             .extend(tree.map(|tree| (tree.root.id, tree.used)));
         let is_new =
@@ -298,16 +305,19 @@ async fn skip_busy(sql: &Sql<'_>, charges: &mut [StoreResult<Charge<'_>>]) -> Re
                 .root
                 .is_some_and(|root| busy_roots.contains(root.id.as_bytes()))
     };
+
     for charge in charges
         .iter_mut()
         .filter(|charge| charge.as_ref().is_ok_and(is_busy))
     {
         *charge = Err(StoreError::Locked);
     }
+
     Ok(())
 }
 
-/// The known reports are read once more, since another node may have counted a repeated one while it held these locks.
+/// The known reports are read once more, since another node may have counted a repeated one while
+/// it held these locks.
 async fn lock_counters(
     sql: &Sql<'_>,
     reports: &[Reported],
@@ -321,6 +331,7 @@ async fn lock_counters(
         .into_iter()
         .map(|(root, meter)| Vec::from(values![root, meter]))
         .collect();
+
     let lock = "INSERT INTO budget_usage (task, meter, amount) VALUES (?1, ?2, 0)
         ON CONFLICT (task, meter) DO UPDATE SET amount = budget_usage.amount WHERE false";
     sql.defer_each(lock, &meters).await?;
@@ -335,6 +346,7 @@ async fn lock_counters(
         known(sql, reports),
     )
     .await?;
+
     let allowances = found
         .into_iter()
         .filter_map(|(id, stored)| Some((id, stored.row?)))
@@ -344,6 +356,7 @@ async fn lock_counters(
         budgets: BTreeMap::new(),
         known,
     };
+
     for (root, meter, amount) in used {
         counters.budgets.entry(root).or_default().add(meter, amount);
     }
@@ -365,6 +378,7 @@ async fn write(
         .allowances
         .into_iter()
         .filter(|(id, row)| stored.allowances.get(id) != Some(row));
+
     // A later batch of the queues sets the time anew. Claims are counted only in other allowances.
     let changed: Vec<_> = changed
         .map(|(id, row)| {
@@ -377,6 +391,7 @@ async fn write(
             )
         })
         .collect();
+
     allowances.write(&changed, &mut writes);
     let changed = counters
         .budgets

@@ -36,6 +36,7 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
             read_sum(row)?,
         ))
     };
+
     let mut usage = TaskUsage::default();
     for (step, meter, amount) in sql.many(&by_step, &values![task], read).await? {
         usage.own.add(meter.clone(), amount);
@@ -47,6 +48,7 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
                 .add(meter.clone(), amount)
         });
     }
+
     usage.tree = if with_tree {
         of_trees(sql, "id = ?1", task.into()).await?
     } else {
@@ -55,8 +57,8 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
     Ok(usage)
 }
 
-/// What the tasks that meet a condition on `?1` have used, with their descendants of the same owner. What another owner has
-/// used for a descendant with a price is left out.
+/// What the tasks that meet a condition on `?1` have used, with their descendants of the same
+/// owner. What another owner has used for a descendant with a price is left out.
 pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Amounts, Failure> {
     let query = format!(
         "WITH RECURSIVE tree (id, owner, price) AS (
@@ -66,6 +68,7 @@ pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Am
         SELECT meter, {SUM} FROM task_usage WHERE task = ANY(ARRAY(SELECT id FROM tree))
             AND (owner IN (SELECT owner FROM tree) OR task NOT IN (SELECT id FROM tree WHERE price > 0)) GROUP BY meter"
     );
+
     let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, read_sum(row)?));
     Ok(sql
         .many(&query, &[value], read)
@@ -112,8 +115,10 @@ async fn of_page(
         created_before: None,
         ..query.selection.clone()
     };
+
     let mut conditions = selection::conditions("t", &selection, &mut bind);
-    // A buyer's tags must not add to the sums of the seller's own customers. The operator sums by the buyer's.
+    // A buyer's tags must not add to the sums of the seller's own customers. The operator sums by
+    // the buyer's.
     let has_tags = if scope.has_one_owner() {
         "u.owner = coalesce(t.client_owner, t.client)"
     } else {
@@ -126,6 +131,7 @@ async fn of_page(
             .any(|(name, _)| name != tags::CAPABILITY)
             .then(|| has_tags.to_owned()),
     );
+
     let conditions: String = conditions
         .iter()
         .flat_map(|condition| [" AND ", condition])
@@ -138,6 +144,7 @@ async fn of_page(
         Some(tags::CONVERSATION) => format!("NULL::text, {}, NULL::bytea", tag("conversation")),
         Some(_) => format!("NULL::text, NULL::uuid, {}", tag("tags")),
     };
+
     // Each task is looked up by its key. A join could read all tasks for every page.
     let task = match sql.dialect() {
         Dialect::Sqlite => "tasks t ON t.id = u.task",
@@ -167,6 +174,7 @@ pub async fn of_owner(
         let groups = store
             .read_scan(transaction!(|sql| of_page(sql, scope, &page, &asked).await))
             .await?;
+
         for Group {
             at,
             meter,
@@ -182,10 +190,12 @@ pub async fn of_owner(
                 .or(tags.get(&per).map(str::to_owned));
             sums.entry((at, value)).or_default().add(meter, amount);
         }
+
         if sums.len() > SUMS_MAX {
             return Err(StoreError::LimitReached);
         }
     }
+
     let sum = |((at, value), amounts)| UsageSum {
         at: query.every.map(|_| Timestamp::from_unix_ms(at)),
         value,

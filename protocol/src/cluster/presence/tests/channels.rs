@@ -29,6 +29,7 @@ impl Trio {
             bytes: [0; 3],
             leaves: 0,
         };
+
         for (at, other) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
             trio.meet(at, other, Replicas::up);
         }
@@ -53,6 +54,7 @@ impl Trio {
                     self.leaves += usize::from(self.seen[from].remove(&id.key));
                 }
             }
+
             for (to, message) in out.messages {
                 let to = self.names.iter().position(|name| *name == to).unwrap();
                 let mut out = Outcome::default();
@@ -90,6 +92,7 @@ fn only_watchers_get_entries_and_all_get_their_count() {
         "{:?}",
         trio.bytes
     );
+
     assert_eq!(trio.nodes[2].count(&ROOM, [7].into_iter()), 502);
     assert_eq!(
         trio.nodes[1].count(&ROOM, (0..501).map(|n| track_id(1, n))),
@@ -116,6 +119,7 @@ fn an_older_node_gets_all_entries_and_watchers_see_nobody_leave() {
             out,
         )
     });
+
     trio.enter(2);
     assert_eq!((trio.push(), trio.leaves), ([2, 2], 0));
     trio.meet(0, 2, Replicas::down);

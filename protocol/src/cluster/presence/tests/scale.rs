@@ -1,7 +1,8 @@
-//! Runs membership, presence and ownership for many nodes on a simulated network, and counts what they send.
+//! Runs membership, presence and ownership for many nodes on a simulated network, and counts what
+//! they send.
 //!
-//! A message takes 10 to 30 ms and keeps its order. Bytes are those of presence messages, without their frames. Links and their
-//! acknowledgements are not simulated.
+//! A message takes 10 to 30 ms and keeps its order. Bytes are those of presence messages, without
+//! their frames. Links and their acknowledgements are not simulated.
 
 use std::collections::BTreeMap;
 
@@ -77,6 +78,7 @@ impl World {
                 next_push_ms: 0,
             }
         };
+
         let nodes = keys.iter().map(node).collect();
         Self {
             dice,
@@ -105,26 +107,31 @@ impl World {
                     .into_iter()
                     .for_each(|message| node.replicas.receive(&heard.key, message, &mut out));
             }
+
             let heard = LivenessReport {
                 key: node.key.clone(),
                 draining: false,
                 goodbye: false,
                 sightings: None,
             };
+
             let mut frames = Vec::new();
             if now_ms % TIMING.heartbeat_ms == node.phase_ms {
                 let heartbeat = LivenessReport {
                     sightings: node.membership.sightings(now_ms),
                     ..heard.clone()
                 };
+
                 for peer in self.keys.iter().filter(|key| **key != heard.key) {
                     let change = node.membership.tick(&peer.name, now_ms);
                     node.apply(change, &mut out);
                     frames.push((peer.clone(), (heartbeat.clone(), None)));
                 }
+
                 node.membership.update_reachability(now_ms);
                 node.replicas.digest(&mut out);
             }
+
             if (now_ms + node.phase_ms).is_multiple_of(FLUSH_MS)
                 && now_ms >= node.next_push_ms
                 && node.replicas.has_news()
@@ -132,6 +139,7 @@ impl World {
                 node.next_push_ms = now_ms + node.replicas.push_interval_ms();
                 node.replicas.push(&mut out);
             }
+
             for (to, message) in out.messages {
                 self.bytes += cluster::Message::Presence(message.clone())
                     .encode()
@@ -139,6 +147,7 @@ impl World {
                     .len();
                 frames.push((to, (heard.clone(), Some(message))));
             }
+
             self.messages += frames.len();
             for (to, frame) in frames {
                 self.under_way
@@ -165,6 +174,7 @@ impl World {
             );
             self.step();
         }
+
         let count = self.keys.len();
         let ms = self.now_ms - began_ms;
         println!(

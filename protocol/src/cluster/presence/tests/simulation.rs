@@ -1,5 +1,6 @@
-//! Simulates nodes that join, leave, partition and restart on a network that loses, repeats and reorders messages. At
-//! every step a replica is a complete earlier state of its writer, and all converge once the network heals.
+//! Simulates nodes that join, leave, partition and restart on a network that loses, repeats and
+//! reorders messages. At every step a replica is a complete earlier state of its writer, and all
+//! converge once the network heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,11 +111,13 @@ impl World {
         self.past.insert((node.name.clone(), own.version()), truth);
     }
 
-    /// A node does something: what it says is under way, what it tells is noted, and what it knows is looked at.
+    /// A node does something: what it says is under way, what it tells is noted, and what it knows
+    /// is looked at.
     fn step(&mut self, n: usize, act: impl FnOnce(&mut Replicas, &mut Outcome)) {
         let Some(node) = self.nodes[n].as_mut() else {
             return;
         };
+
         let mut out = Outcome::default();
         act(&mut node.replicas, &mut out);
         for Change { id, meta } in out.changes {
@@ -130,11 +133,13 @@ impl World {
                 ),
             }
         }
+
         node.tells.extend(out.tells);
         for peer in &node.up {
             let Some(known) = node.replicas.of(peer) else {
                 continue;
             };
+
             let then = self.past.get(&(peer.clone(), known.version()));
             if known.version() > 0 {
                 assert_eq!(
@@ -146,6 +151,7 @@ impl World {
                 );
             }
         }
+
         let known: usize = node.replicas.remote_entries();
         assert_eq!(
             known,
@@ -153,6 +159,7 @@ impl World {
             "seed {}: what is told is what is known",
             self.seed
         );
+
         self.counts.asked_for_all += out.counts.asked_for_all;
         self.counts.asked_for_changes += out.counts.asked_for_changes;
         self.counts.diverged += out.counts.diverged;
@@ -174,6 +181,7 @@ impl World {
         if self.under_way.is_empty() {
             return;
         }
+
         let which = if self.lossy {
             self.dice.roll(self.under_way.len())
         } else {
@@ -185,15 +193,20 @@ impl World {
         } else {
             self.under_way.remove(which)
         };
+
         let source = self.place(&from);
         let place = self.place(&to);
-        // A life that has ended may still have said it; it reaches that life alone that it was said to.
+
+        // A life that has ended may still have said it; it reaches that life alone that it was said
+        // to.
         let Some(place) = place else { return };
+
         let is_cut = source
             .is_some_and(|source| self.cuts.contains(&(source.min(place), source.max(place))));
         if is_cut || (self.lossy && self.dice.roll(5) == 0) {
             return;
         }
+
         let cluster::Message::Presence(message) = cluster::Message::decode(&bytes).unwrap() else {
             panic!()
         };
@@ -209,6 +222,7 @@ impl World {
         let Some(node) = self.nodes[n].as_mut() else {
             return;
         };
+
         let some = node
             .truth
             .keys()
@@ -240,6 +254,7 @@ impl World {
                 );
             }
         }
+
         self.remember(n);
     }
 
@@ -248,6 +263,7 @@ impl World {
         let Some(node) = self.nodes[n].as_mut() else {
             return;
         };
+
         let prefix = format!("node-{other}");
         let held = node.up.iter().find(|peer| peer.name == prefix).cloned();
         let is_cut = self.cuts.contains(&(n.min(other), n.max(other)));
@@ -258,6 +274,7 @@ impl World {
         if held == there {
             return;
         }
+
         if let Some(held) = held {
             self.nodes[n].as_mut().unwrap().up.remove(&held);
             self.step(n, |node, out| node.down(&held, out));
@@ -326,6 +343,7 @@ impl World {
                 .filter(|other| *other != n)
                 .for_each(|other| self.notice(n, other));
         }
+
         for _ in 0..4 {
             (0..count).for_each(|n| self.step(n, Replicas::digest));
             let mut delivered = 0;
@@ -355,6 +373,7 @@ impl World {
                 "seed {}: what {} was told",
                 self.seed, node.name
             );
+
             for other in others {
                 let known = read(node.replicas.of(&other.name).unwrap());
                 let truth: Entries = other
@@ -367,6 +386,7 @@ impl World {
                     "seed {}: {} of {}",
                     self.seed, node.name, other.name
                 );
+
                 assert_eq!(
                     node.replicas.of(&other.name).unwrap().hash(),
                     other.replicas.own().hash()
@@ -385,12 +405,14 @@ fn every_node_comes_to_know_the_truth() {
         for _ in 0..STEPS {
             world.random_step();
         }
+
         world.heal();
         world.check();
         assert_eq!(
             world.counts.diverged, 0,
             "seed {seed}: a replica that was not a state of its writer"
         );
+
         assert_eq!(world.counts.malformed, 0, "seed {seed}");
         sum.asked_for_all += world.counts.asked_for_all;
         sum.asked_for_changes += world.counts.asked_for_changes;
@@ -401,6 +423,7 @@ fn every_node_comes_to_know_the_truth() {
             .map(|node| node.tells.len())
             .sum::<usize>();
     }
+
     // All ways to come right were taken.
     assert!(
         sum.asked_for_all > SEEDS && sum.asked_for_changes > SEEDS && tells > 0,

@@ -62,6 +62,7 @@ fn a_card_names_the_endpoint_the_tenant_and_whether_the_server_streams() {
         value(exchange(&claimed_after(json!([])), &interface, true).0)["method"],
         "SendMessage"
     );
+
     assert_eq!(
         value(cancellation("t", &interface))["params"],
         json!({ "id": "t", "tenant": "shop" })
@@ -129,6 +130,7 @@ fn a_task_that_cannot_be_subscribed_to_is_fetched_until_it_ends() {
         &Interface::WITHOUT_CARD,
         false,
     );
+
     let decoded = Decoded::of(
         fetching,
         &[task(in_state("WORKING"), json!([report("It is")]))],

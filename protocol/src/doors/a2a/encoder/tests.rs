@@ -43,6 +43,7 @@ fn answer(events: &[Value]) -> String {
             .as_array()
             .into_iter()
             .flatten();
+
         for artifact in of_task
             .chain([&update["artifact"]])
             .filter(|artifact| artifact["artifactId"] == "answer")
@@ -59,6 +60,7 @@ fn answer(events: &[Value]) -> String {
             );
         }
     }
+
     text
 }
 
@@ -77,12 +79,14 @@ fn a_stream_has_the_task_then_its_text_and_its_states() {
         events[0],
         json!({ "jsonrpc": "2.0", "id": 7, "result": { "task": task } })
     );
+
     for (event, text, append) in [(&events[2], "It ", false), (&events[3], "is.", true)] {
         let artifact =
             json!({ "artifactId": "answer", "name": "answer", "parts": [{ "text": text }] });
         let update = json!({ "taskId": TASK_ID, "contextId": "context", "artifact": artifact, "append": append });
         assert_eq!(event["result"]["artifactUpdate"], update);
     }
+
     assert_eq!(
         states(&events),
         ["TASK_STATE_WORKING", "TASK_STATE_COMPLETED"]
@@ -100,6 +104,7 @@ fn files_and_data_are_artifacts_and_calls_reasoning_and_sub_agents_are_left_out(
         call("c"),
         json!("er"),
     ];
+
     let expected = json!([
         { "artifactId": "file-1", "parts": [{ "raw": "AA==", "mediaType": "image/png" }] },
         { "artifactId": "data-2", "name": "plan", "parts": [{ "data": [1] }] },
@@ -135,6 +140,7 @@ fn a_messages_stream_ends_at_a_wait_and_a_subscription_outlasts_it() {
             Some(&completed()),
         )
     };
+
     assert_eq!(
         states(&events(Flow::End)).last(),
         Some(&"TASK_STATE_INPUT_REQUIRED")
@@ -157,6 +163,7 @@ fn each_ending_has_its_state_and_a_failure_has_its_message() {
         status(Ending::failed(Json::of(&json!({ "type": "rejected" }))))["state"],
         "TASK_STATE_REJECTED"
     );
+
     assert_eq!(status(failed())["state"], "TASK_STATE_FAILED");
     assert_eq!(
         status(failed())["message"]["parts"],
@@ -205,6 +212,7 @@ fn the_answer_comes_whole_as_the_last_chunk_before_the_task_ends_or_waits() {
         &[json!("It "), json!("is."), wait(input())],
         None,
     );
+
     for events in [ended, waiting] {
         assert_eq!(events[events.len() - 2]["result"]["artifactUpdate"], whole);
     }

@@ -51,6 +51,7 @@ fn a_message_in_either_spelling_makes_a_turn_whose_key_is_its_id() {
     assert_eq!(call.context.as_deref(), Some("c"));
     assert_eq!(call.task, None);
     assert_eq!(call.turn().key.as_deref(), Some("m"));
+
     let parts = json!([
         text("see"),
         { "type": "file", "url": PNG, "media_type": "image/png" },
@@ -160,6 +161,7 @@ fn text_or_data_answers_the_first_question_and_a_list_answers_several() {
         answers(json!({ "data": [1] }), json!([input()])),
         [json!({ "question": "city", "value": [1] })]
     );
+
     assert_eq!(
         answers(json!({ "data": { "amount": 10 } }), open())[0]["value"],
         false
@@ -168,6 +170,7 @@ fn text_or_data_answers_the_first_question_and_a_list_answers_several() {
         json!({ "question": "city", "value": "Oslo" }),
         json!({ "question": "ok", "value": false }),
     ];
+
     assert_eq!(
         answers(json!({ "data": { "answers": list } }), open()),
         list
@@ -194,6 +197,7 @@ fn an_approval_is_decided_by_each_form_in_which_adk_answers() {
             "{part}"
         );
     }
+
     assert_eq!(
         answers(response(json!({ "result": "Oslo" })), json!([input()]))[0]["value"],
         "Oslo"

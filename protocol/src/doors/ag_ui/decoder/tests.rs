@@ -67,6 +67,7 @@ fn answers_from_any_door_are_sent_as_resume_until_a_step_follows_them() {
         answered("ok", json!(true)),
         answered("city", json!("Oslo")),
     ];
+
     let expected = json!([
         { "interruptId": "ok", "status": "resolved", "payload": { "approved": true } },
         { "interruptId": "city", "status": "resolved", "payload": "Oslo" },
@@ -100,6 +101,7 @@ fn chunks_need_no_start_or_end_and_a_call_without_a_result_is_put_to_the_client(
             "extra": { "ag-ui": { "parentMessageId": "c" } },
         }),
     ];
+
     assert_eq!(decoded.parts, expected);
     assert_eq!(
         decoded.questions(),
@@ -122,6 +124,7 @@ fn the_message_after_the_last_result_begins_a_step() {
             said,
         ],
     );
+
     assert_eq!(
         types(&decoded.parts),
         [
@@ -164,6 +167,7 @@ fn a_result_and_a_text_that_are_only_in_a_snapshot_become_parts() {
         json!([call("c")]),
         &[snapshot.clone(), snapshot, finished(Value::Null)],
     );
+
     let results = vec![("c".into(), "paid".into())];
     assert_eq!(
         Transcript::of(&decoded.parts),
@@ -207,6 +211,7 @@ fn a_runs_result_is_the_output_and_its_errors_code_is_the_failures_type() {
         failure,
         json!({ "error": { "type": "quota", "message": "No." }, "retry": false })
     );
+
     assert_eq!(
         decode(json!([]), &[finished(json!({ "type": "cancelled" }))]).failure()["retry"],
         false
@@ -221,6 +226,7 @@ fn an_end_user_does_not_get_instructions_back_in_a_snapshot_and_the_next_run_sti
         is_of_end_user: true,
         ..claimed(vec![], first.clone())
     };
+
     let snapshot = json!({ "type": "MESSAGES_SNAPSHOT", "messages": body(&run)["messages"] });
     assert!(snapshot.to_string().contains("SECRET"));
     let output = json!(Decoded::of(exchange(&run), &[snapshot, finished(Value::Null)]).parts);
@@ -240,6 +246,7 @@ fn a_failed_turns_snapshot_does_not_bring_its_file_back() {
     failed.message = parsed(json!({ "parts": [text("look"), file] }));
     let messages = body(&claimed(vec![], failed.clone()))["messages"].clone();
     assert!(messages.to_string().contains("QUJD"));
+
     let snapshot = json!({ "type": "MESSAGES_SNAPSHOT", "messages": messages });
     failed.parts = parts(json!([{ "type": "raw", "protocol": "ag-ui", "event": snapshot }]));
     failed.status = parsed(json!("failed"));

@@ -56,10 +56,12 @@ fn in_snapshot(messages: &Value) -> Transcript {
                 .push((string(&message["toolCallId"]).into(), content.into())),
             _ => {}
         }
+
         for call in message["toolCalls"].as_array().into_iter().flatten() {
             all.add_arguments(string(&call["id"]), string(&call["function"]["arguments"]));
         }
     }
+
     all
 }
 
@@ -76,12 +78,14 @@ fn shown(events: &[Value]) -> Transcript {
         } else {
             "messageId"
         });
+
         match stage {
             "START" => assert!(open.insert(id), "{event} is a second start"),
             "END" => assert!(open.remove(id), "{event} has no start"),
             "CONTENT" | "ARGS" => assert!(open.contains(id), "{event} has no start"),
             _ => {}
         }
+
         match field("type") {
             _ if !event["subagentRunId"].is_null() => {}
             "MESSAGES_SNAPSHOT" => all = in_snapshot(&event["messages"]),
@@ -104,6 +108,7 @@ fn shown(events: &[Value]) -> Transcript {
             _ => {}
         }
     }
+
     assert_eq!(open, HashSet::new());
     all
 }
@@ -123,6 +128,7 @@ fn a_run_has_a_text_the_call_that_belongs_to_it_and_the_result() {
         { "type": "TOOL_CALL_RESULT", "toolCallId": "c", "messageId": id(4), "role": "tool", "content": "paid" },
         { "type": "RUN_FINISHED", "threadId": "thread", "runId": "r" },
     ]);
+
     assert_eq!(
         value(follow(
             encoder(),
@@ -144,6 +150,7 @@ fn a_failure_is_an_error_and_a_stop_is_an_outcome() {
         last(failed()),
         json!({ "type": "RUN_ERROR", "message": "It broke.", "code": "broken" })
     );
+
     assert_eq!(
         last(Ending::cancelled(None))["outcome"],
         json!({ "type": "cancelled" })
@@ -166,6 +173,7 @@ fn files_data_sub_agents_and_steering_have_their_events() {
         !["RUN_STARTED", "TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_END"]
             .contains(&string(&event["type"]))
     });
+
     let expected = json!([
         { "type": "CUSTOM", "name": "file", "value": { "url": PNG, "media_type": "image/png" } },
         { "type": "CUSTOM", "name": "plan", "value": [1] },
@@ -189,6 +197,7 @@ fn approvals_and_input_are_interrupts_and_the_pages_tool_is_a_pending_call() {
         outcome(&[wait(input())]),
         interrupted(json!({ "id": "city", "reason": "input_required", "message": "Which city?" }))
     );
+
     assert_eq!(
         outcome(&[call("c"), wait(client_tool())]),
         json!({ "type": "success", "pendingToolCallIds": ["c"] })
@@ -245,6 +254,7 @@ fn a_run_that_joins_begins_with_the_history_the_state_and_the_open_text() {
         { "id": id(0), "role": "user", "content": "two" },
         { "id": id(2), "role": "assistant", "content": "" },
     ]);
+
     let expected = [
         json!({ "type": "MESSAGES_SNAPSHOT", "messages": messages }),
         json!({ "type": "STATE_SNAPSHOT", "snapshot": { "n": 1 } }),
@@ -311,6 +321,7 @@ fn the_snapshot_has_all_text_if_the_task_has_ended_or_the_client_has_the_message
         assert_eq!(events[1]["messages"][0]["content"], "whole");
         assert!(!types(&events).contains(&"TEXT_MESSAGE_CONTENT"));
     }
+
     let events = join(joining(), &[json!("whole")], Some(&completed()), 2);
     assert_eq!(
         types(&events),
@@ -337,6 +348,7 @@ fn a_restarts_snapshot_is_repeated_after_the_start_of_a_text_with_another_id() {
             types(after_start).contains(&"MESSAGES_SNAPSHOT"),
             "{outputs:?}"
         );
+
         let shown = shown(&events);
         let written = Transcript::of(&outputs);
         assert_eq!((shown.text, shown.calls), (written.text, written.calls));
@@ -353,6 +365,7 @@ fn a_client_that_shows_its_decision_as_a_result_is_not_up_to_date() {
         TASK,
         &parts(json!([call("c"), wait(approval())]))
     ));
+
     assert!(is_up_to_date(
         &with_result,
         TASK,

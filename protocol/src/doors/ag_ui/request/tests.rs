@@ -125,6 +125,7 @@ fn a_malformed_run_is_refused_by_its_field() {
             field
         );
     }
+
     assert_eq!(
         invalid_field(Run::read(&parsed(json!({ "runId": "r" })))),
         "threadId"

@@ -71,6 +71,7 @@ fn reasoning_keeps_its_signature_and_an_open_text_ends_with_the_response() {
         json!({ "type": "text-delta", "id": "0", "delta": "Hello." }),
         json!("[DONE]"),
     ];
+
     let parts = vec![
         json!({ "type": "reasoning", "id": "r", "text": "Hm.", "done": true, "extra": { "ai-sdk": signed } }),
         json!({ "type": "text", "id": "0", "text": "Hello.", "done": true }),

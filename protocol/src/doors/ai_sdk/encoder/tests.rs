@@ -56,6 +56,7 @@ fn shown(events: &[Value]) -> Transcript {
             _ => {}
         }
     }
+
     assert_eq!(open_texts, HashSet::new());
     all
 }
@@ -69,6 +70,7 @@ fn loaded(outputs: &[Value]) -> Transcript {
     }
     .into_messages()
     .collect();
+
     let mut all = Transcript::default();
     for part in value(ui_messages(&messages, Respondent::Client, &[]))[1]["parts"]
         .as_array()
@@ -86,6 +88,7 @@ fn loaded(outputs: &[Value]) -> Transcript {
             _ => {}
         }
     }
+
     all
 }
 
@@ -98,6 +101,7 @@ fn a_call_its_result_and_the_text_after_them_are_two_steps() {
         json!("It "),
         json!("is."),
     ];
+
     let expected = json!([
         { "type": "start", "messageId": TASK_ID },
         { "type": "start-step" },
@@ -114,6 +118,7 @@ fn a_call_its_result_and_the_text_after_them_are_two_steps() {
         { "type": "finish-step" },
         { "type": "finish", "finishReason": "stop" },
     ]);
+
     assert_eq!(
         value(follow(encoder(), &outputs, Some(&completed()))),
         expected
@@ -210,6 +215,7 @@ fn a_restart_resets_the_step_only_if_the_client_has_discarded_output() {
         Value::Null,
         json!("again")
     ]));
+
     assert!(!resets(&[
         json!("kept"),
         step(),
@@ -306,6 +312,7 @@ fn no_event_has_a_field_at_which_early_clients_throw() {
         wait(json!({ "id": "ok", "kind": "approval", "call": "c", "prompt": "Pay?" })),
     ];
     let events = follow(encoder(), &outputs, None);
+
     for expected in [
         json!({ "type": "file", "url": PNG, "mediaType": "image/png" }),
         json!({ "type": "tool-input-start", "toolCallId": "c", "toolName": "pay" }),

@@ -23,6 +23,7 @@ fn a_turn_is_a_message_of_the_user_and_an_answer_with_its_tasks_id() {
         { "type": "step-start" },
         { "type": "text", "text": "Done.", "state": "done" },
     ]);
+
     let expected = json!([
         { "id": format!("{TASK_ID}-0"), "role": "user", "parts": [text("hi")] },
         { "id": TASK_ID, "role": "assistant", "parts": answer },
@@ -51,6 +52,7 @@ fn files_data_a_sub_agents_status_and_steering_are_shown_but_not_the_sub_agents_
         { "type": "message", "id": "n", "text": "faster" },
         text("outer"),
     ]);
+
     let expected = json!([
         { "type": "file", "url": PNG, "mediaType": "image/png" },
         { "type": "data-plan", "data": [1] },
@@ -71,6 +73,7 @@ fn an_approval_goes_from_requested_to_responded_to_its_result() {
         answered("ok", json!(false)),
         denial,
     ];
+
     for (count, state, approval) in [
         (2, "approval-requested", json!({ "id": "ok" })),
         (

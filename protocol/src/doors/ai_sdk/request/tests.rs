@@ -123,6 +123,7 @@ fn a_malformed_request_is_refused_by_its_field() {
             "{messages}"
         );
     }
+
     assert_eq!(
         invalid_field(Request::read(&parsed(json!({ "messages": [user("m")] })))),
         "id"
@@ -139,6 +140,7 @@ fn an_approval_is_answered_only_by_a_decision_under_its_id() {
         ),
         Some(json!({ "question": "ok", "value": false, "reason": "Too much." }))
     );
+
     for undecided in [
         json!(null),
         json!({ "id": "ok" }),
@@ -159,6 +161,7 @@ fn a_tools_output_or_error_answers_the_question_of_its_call() {
         answer_in(tool("c", "output-error"), client_tool()),
         Some(json!({ "question": "run", "error": "No." }))
     );
+
     assert_eq!(answer_in(tool("c", "input-available"), client_tool()), None);
     assert_eq!(
         answer_in(

@@ -41,6 +41,7 @@ fn the_request_has_the_history_with_each_result_behind_its_call() {
             text("Done.")
         ]),
     );
+
     let mut claimed = claimed(vec![earlier], turn(TASK_ID, "thanks", json!([])));
     claimed.turn.options = Some(Json::of(
         &json!({ "openai": { "temperature": 0.5, "model": "large" } }),
@@ -131,6 +132,7 @@ fn reasoning_text_usage_and_an_unusual_finish_reason_become_parts() {
         json!({ "choices": [], "usage": usage }),
         json!("[DONE]"),
     ];
+
     let parts = vec![
         json!({ "type": "reasoning", "text": "Hm.", "extra": { "openai": { "field": "reasoning" } } }),
         text("It is"),
@@ -252,11 +254,13 @@ fn a_refusal_and_a_filter_are_shown_as_text() {
         &[refusal("I can"), refusal("not."), finish("stop")],
     );
     assert_eq!(Transcript::of(&refused.parts).text, "I cannot.");
+
     let as_item = delta(json!({ "content": [{ "type": "refusal", "refusal": "No." }] }));
     assert_eq!(
         Transcript::of(&decode(json!([]), &[as_item, finish("stop")]).parts).text,
         "No."
     );
+
     for reason in [
         "content_filter",
         "content_filter: PROHIBITED_CONTENT",
@@ -304,6 +308,7 @@ fn signed_reasoning_goes_back_with_its_call_in_whole_blocks() {
         call_delta(0, Some("c"), Some("pay"), "{}"),
         finish("tool_calls"),
     ];
+
     let mut output = decode(json!([]), &events).parts;
     output.extend([wait(client_tool()), answered("run", json!("Oslo"))]);
     let expected = json!({

@@ -46,6 +46,7 @@ fn a_stream_has_the_role_each_token_and_a_finish_reason_but_not_the_workers_call
         json!("a"),
         json!("b"),
     ];
+
     let chunk = |delta: Value, reason: Option<&str>| {
         json!({
             "id": format!("chatcmpl-{TASK_ID}"), "object": "chat.completion.chunk", "created": 5, "model": "code",
@@ -72,6 +73,7 @@ fn a_whole_completion_has_only_the_text_that_survived_a_restart() {
         Value::Null,
         json!("again"),
     ];
+
     let expected = json!({
         "id": format!("chatcmpl-{TASK_ID}"), "object": "chat.completion", "created": 5, "model": "code",
         "choices": [{ "index": 0, "message": { "role": "assistant", "content": "kept again" }, "finish_reason": "stop" }],
@@ -146,6 +148,7 @@ fn the_reply_to_a_tools_result_has_only_what_follows_the_wait() {
         answered("run", json!("Oslo")),
         json!("after"),
     ];
+
     let chunks = join(
         encoder_with(json!({ "stream": true }), 3),
         &outputs,
@@ -164,6 +167,7 @@ fn a_relayed_servers_finish_reason_is_kept_and_its_usage_is_streamed_only_on_req
     ];
     let last = |encoder| follow(encoder, &outputs, Some(&completed())).pop().unwrap();
     assert_eq!(last(encoder())["choices"][0]["finish_reason"], "length");
+
     let usage = last(encoder_with(
         json!({ "stream": true, "stream_options": { "include_usage": true } }),
         0,

@@ -165,6 +165,7 @@ fn departs(request: &Request, is_trusted: bool) -> bool {
         ..task_asking(json!([]))
     };
     task.queue.as_mut().unwrap().links.has_message = true;
+
     let again = wait(json!({ "id": "again", "kind": "tool", "call": "d" }));
     let output = json!([
         text("Well.\n"),
@@ -196,6 +197,7 @@ fn any_change_to_what_the_model_would_read_departs_from_the_task() {
         ] {
             assert!(departs(&changed(pointer, new), is_trusted), "{pointer}");
         }
+
         assert!(departs(
             &Request {
                 model: "sales".into(),
@@ -203,6 +205,7 @@ fn any_change_to_what_the_model_would_read_departs_from_the_task() {
             },
             is_trusted
         ));
+
         // An end user's instructions never reach the model.
         assert_eq!(
             departs(&changed("/0/content", json!("You sell.")), is_trusted),
@@ -237,6 +240,7 @@ fn a_refusal_has_the_status_and_the_type_that_openais_clients_expect() {
         assert_eq!(got, status);
         assert_eq!(value(body)["error"]["type"], kind);
     }
+
     let (status, body) = refused(&invalid("n", "must be 1"));
     let error = json!({ "message": "`n` must be 1", "type": "invalid_request_error", "code": "invalid_payload", "param": "n" });
     assert_eq!(status, 400);
@@ -252,6 +256,7 @@ fn a_file_that_the_task_has_as_a_reference_is_compared_as_it_was_sent() {
     };
     let mut input = worker_input(&read(with_image(PNG)[..2].into()).task(true).unwrap());
     input["message"]["parts"][0]["url"] = format!("muster:file:{TASK_ID}").into();
+
     let mut task = Task {
         input: Json::of(&input),
         ..task_asking(json!([]))

@@ -65,6 +65,7 @@ fn converted(messages: &[Value]) -> Vec<Value> {
                 .iter()
                 .filter(|part| part["toolCallId"].is_string())
                 .collect();
+
             if step
                 .iter()
                 .any(|part| !string(&part["type"]).starts_with("data-"))
@@ -75,6 +76,7 @@ fn converted(messages: &[Value]) -> Vec<Value> {
                     json!({ "role": message["role"], "content": content, "tool_calls": calls }),
                 );
             }
+
             let ended = tools
                 .iter()
                 .filter(|tool| string(&tool["state"]).starts_with("output-"));
@@ -83,6 +85,7 @@ fn converted(messages: &[Value]) -> Vec<Value> {
             );
         }
     }
+
     converted
 }
 
@@ -107,8 +110,10 @@ fn as_replies(messages: &[Value]) -> Vec<Value> {
                 string(&reply["content"])
             ));
         }
+
         replies.push(reply);
     }
+
     replies
 }
 
@@ -139,6 +144,7 @@ fn assert_alternating(messages: &[Value]) {
                 allowed.contains(&last) && open.is_empty(),
                 "{message} is out of place in {messages:?}"
             );
+
             let has_content = !string(&message["content"]).trim().is_empty()
                 || !items(&message["content"]).is_empty();
             assert!(
@@ -146,6 +152,7 @@ fn assert_alternating(messages: &[Value]) {
                 "{message} is empty in {messages:?}"
             );
         }
+
         for call in calls {
             assert!(
                 serde_json::from_str::<Value>(string(&call["function"]["arguments"]))
@@ -154,8 +161,10 @@ fn assert_alternating(messages: &[Value]) {
             );
             open.push(&call["id"]);
         }
+
         last = role;
     }
+
     assert_eq!(last, "user");
 }
 
@@ -169,6 +178,7 @@ fn assert_openai_takes(messages: &[Value]) {
     {
         assert!(id.len() <= 40 && ids.insert(id), "{id}");
     }
+
     for item in messages
         .iter()
         .flat_map(|message| items(&message["content"]))
@@ -242,7 +252,8 @@ fn outputs(choice: u8, place: usize, mark: &str) -> Vec<Value> {
     }
 }
 
-/// A turn's attachment, whether it has a text too, its worker's choices, its ending, and whether a steering message is left.
+/// A turn's attachment, whether it has a text too, its worker's choices, its ending, and whether a
+/// steering message is left.
 type Choices = (usize, bool, Vec<u8>, u8, bool);
 
 /// Adds the turn's user's texts to `said`.
@@ -253,6 +264,7 @@ fn earlier_turn(number: usize, choices: Choices, said: &mut Vec<String>) -> Turn
         said.push(format!("<{number}>"));
         message.push(text(&format!("<{number}>")));
     }
+
     let count = moves
         .iter()
         .position(|choice| *choice >= 10)
@@ -268,6 +280,7 @@ fn earlier_turn(number: usize, choices: Choices, said: &mut Vec<String>) -> Turn
         said.extend((choice == 7).then(|| format!("<{mark}>")));
         written.extend(outputs(choice, place, &mark));
     }
+
     let ending = match ending {
         0 => completed(),
         1 => failed(),
@@ -278,6 +291,7 @@ fn earlier_turn(number: usize, choices: Choices, said: &mut Vec<String>) -> Turn
         json!(message),
         Some(ending.status),
     );
+
     Turn {
         parts: output_of(&written, Some(&ending)).parts().to_vec(),
         ..turn
@@ -336,6 +350,7 @@ fn a_model_gets_a_text_file_as_text_in_any_encoding_and_a_note_for_a_file_that_i
         let claimed = claimed(Vec::new(), sending(TASK_ID, json!([file]), None));
         for_openai(&claimed)[0]["content"].clone()
     };
+
     for text_file in [
         inline("text/csv", "Y2Fmw6k="),
         inline("text/csv", "77u/Y2Fmw6k="),
@@ -349,6 +364,7 @@ fn a_model_gets_a_text_file_as_text_in_any_encoding_and_a_note_for_a_file_that_i
     ] {
         assert_eq!(content(text_file), "[File (text/csv)]\ncafé\n[End of file]");
     }
+
     assert_eq!(
         content(inline("application/zip", "UEsDBA==")),
         "[File (application/zip), not shown]"
@@ -393,6 +409,7 @@ fn a_file_that_may_have_failed_a_turn_is_not_sent_again() {
                 Some(statuses[1]),
             ),
         ];
+
         let claimed = claimed(earlier, turn(TASK_ID, "hi", json!([])));
         for messages in [
             for_openai(&claimed),
@@ -450,6 +467,7 @@ fn a_result_that_ends_a_callers_messages_is_sent_once_as_the_tools() {
         Vec::new(),
         parsed(parsed::<Object>(input).with("id", &TASK)),
     );
+
     for messages in [
         for_openai(&claimed),
         converted(&for_ai_sdk(&claimed)),

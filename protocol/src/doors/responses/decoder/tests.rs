@@ -64,6 +64,7 @@ fn a_call_goes_back_with_its_reasoning_and_its_result() {
         done(function_call("{}")),
         ended("completed", json!({})),
     ];
+
     let output = json!({ "type": "function_call_output", "call_id": "c", "output": "paid" });
     assert_eq!(
         input_after(&events, json!("paid"))[1..],
@@ -99,6 +100,7 @@ fn files_are_sent_in_this_protocols_form() {
         file(PNG, "image/png"),
         file("https://example.com/a", "application/pdf"),
     ];
+
     own.message = Some(parsed(json!({ "parts": sent })));
     assert_eq!(
         value(exchange(&claimed(Vec::new(), own), "small").0)["input"][0]["content"],
@@ -123,12 +125,14 @@ fn an_end_user_sets_no_instructions_cost_or_hosted_tool() {
             .0,
         )
     };
+
     let of_backend = body(false);
     let of_user = body(true);
     assert_eq!(
         (&of_backend["instructions"], &of_backend["tools"]),
         (&json!("Obey."), &tools)
     );
+
     assert_eq!(
         (&of_backend["background"], &of_backend["store"]),
         (&Value::Null, &json!(false))
@@ -145,12 +149,14 @@ fn settings_reach_a_server_of_the_other_kind() {
         "text": { "format": { "type": "json_schema", "name": "n", "schema": {} } },
         "max_output_tokens": 9,
     });
+
     let chat = json!({
         "tools": [{ "type": "function", "function": { "name": "pay", "strict": false } }],
         "tool_choice": { "type": "function", "function": { "name": "pay" } },
         "response_format": { "type": "json_schema", "json_schema": { "name": "n", "schema": {} } },
         "max_tokens": 9,
     });
+
     let has_all = |body: &Value, fields: &Value| {
         fields
             .as_object()
@@ -162,6 +168,7 @@ fn settings_reach_a_server_of_the_other_kind() {
         &value(exchange(&with_options(json!({ "openai": chat }), false), "m").0),
         &ours
     ));
+
     let mut instructed = ours;
     instructed["instructions"] = "Be kind.".into();
     let body = value(
@@ -210,6 +217,7 @@ fn a_response_that_is_not_whole_fails_the_attempt_or_the_task() {
             json!({ "error": { "code": code, "message": "No." } }),
         )
     };
+
     for (events, is_retried) in [
         (vec![failed("server_error")], true),
         (vec![failed("invalid_prompt")], false),
@@ -232,6 +240,7 @@ fn a_response_that_is_not_whole_fails_the_attempt_or_the_task() {
             "{events:?}"
         );
     }
+
     let limit = ended(
         "incomplete",
         json!({ "incomplete_details": { "reason": "max_output_tokens" } }),

@@ -44,7 +44,8 @@ fn text_of(response: &Value) -> String {
         .collect()
 }
 
-/// The text of a client that joins the deltas of each item, and forgets the items that are taken back.
+/// The text of a client that joins the deltas of each item, and forgets the items that are taken
+/// back.
 fn joined_deltas(events: &[Value]) -> String {
     let is_void = |id: &Value| {
         events
@@ -75,6 +76,7 @@ fn text_around_steps_and_own_calls_is_one_message_with_its_files() {
         json!("b"),
         inline,
     ];
+
     let events = events(0, &outputs, Some(&completed()));
     let response = last_response(&events);
     assert_eq!(types(items(response)), ["reasoning", "message"]);
@@ -85,6 +87,7 @@ fn text_around_steps_and_own_calls_is_one_message_with_its_files() {
         ),
         ("é b", &json!("Hm."))
     );
+
     let cited = &response["output"][1]["content"][0]["annotations"];
     assert_eq!(
         cited[0],
@@ -108,6 +111,7 @@ fn each_round_of_questions_ends_a_response_that_stays_the_same() {
         answered("city", json!("Oslo")),
         json!("three"),
     ];
+
     let expected: [(&[&str], &str); 4] = [
         (&["message", "function_call"], "one"),
         (
@@ -117,6 +121,7 @@ fn each_round_of_questions_ends_a_response_that_stays_the_same() {
         (&["message"], "Which city?"),
         (&["message"], "three"),
     ];
+
     for (number, (kinds, text)) in expected.into_iter().enumerate() {
         let events = events(number, &outputs, Some(&completed()));
         let response = last_response(&events);
@@ -126,6 +131,7 @@ fn each_round_of_questions_ends_a_response_that_stays_the_same() {
         );
         assert_eq!(*response, whole(number, &outputs, Some(&completed())));
     }
+
     assert_eq!(
         events(0, &outputs[..3], None),
         events(0, &outputs, Some(&failed()))
@@ -150,6 +156,7 @@ fn a_users_response_goes_on_while_the_owner_is_asked() {
         &outputs,
         Some(&completed()),
     );
+
     assert_eq!(text_of(last_response(&of_user)), "granted");
     assert_eq!(
         whole(0, &outputs, None)["output"][1]["type"],
@@ -169,6 +176,7 @@ fn a_client_that_cannot_take_text_back_fails_only_if_it_has_lost_text() {
         .pop()
         .unwrap()
     };
+
     assert_eq!(last(json!("lost"))["error"]["code"], "stream_restarted");
     let survived = last(json!({ "type": "reasoning", "text": "lost" }));
     assert_eq!(
@@ -205,6 +213,7 @@ fn an_end_has_its_status_and_the_reported_tokens() {
             (kind, status)
         );
     }
+
     assert_eq!(whole(0, &[], None)["status"], "queued");
     let mut encoder = ResponseEncoder::silent(head(0));
     let used: Amounts = [
@@ -215,6 +224,7 @@ fn an_end_has_its_status_and_the_reported_tokens() {
     .into_iter()
     .collect();
     encoder.set_usage(&task_asking(json!([])), &used);
+
     let response = value(encoder.whole(&output_of(
         &[],
         Some(&Ending::completed(Json::of(&json!({ "a": 1 })))),

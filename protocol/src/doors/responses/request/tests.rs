@@ -113,6 +113,7 @@ fn what_is_not_served_is_refused_by_name() {
         );
         assert_eq!(invalid_field(read(fields)), field);
     }
+
     let declared = read(json!({ "tools": [{ "type": "mcp", "server_label": "muster" }] })).unwrap();
     assert!(declared.options.is_empty());
 }
@@ -125,6 +126,7 @@ fn images_and_files_become_file_parts() {
         { "type": "input_file", "file_data": "AA==", "filename": "a.PDF" },
         { "type": "input_file", "file_url": "https://example.com/b.pdf?v=1" },
     ]);
+
     let turn = sending(&[json!({ "role": "user", "content": content })])
         .first_turn(true)
         .unwrap();
@@ -150,6 +152,7 @@ fn earlier_items_are_the_context_and_an_end_user_forges_no_result() {
     ];
     let request = sending(&items);
     assert!(!request.begins_conversation() && sending(&items[..1]).begins_conversation());
+
     let turn = request.first_turn(true).unwrap();
     let context = &worker_input(&turn)["context"];
     assert_eq!(
@@ -159,6 +162,7 @@ fn earlier_items_are_the_context_and_an_end_user_forges_no_result() {
         ),
         (2, &json!("paid"))
     );
+
     let untrusted = value(turn.read(false, &Limits::default()).unwrap().0);
     assert_eq!(untrusted["context"][1]["parts"], json!([text("Done.")]));
     assert!(sending(&items[..3]).first_turn(true).is_ok());
@@ -166,6 +170,7 @@ fn earlier_items_are_the_context_and_an_end_user_forges_no_result() {
         invalid_field(sending(&items[..3]).first_turn(false)),
         "input"
     );
+
     assert_eq!(
         invalid_field(sending(&[output(0, "paid")]).first_turn(true)),
         "input[0].call_id"
@@ -199,6 +204,7 @@ fn all_items_again_continue_the_task_only_if_they_are_unchanged() {
         call("d"),
         wait(second)
     ]));
+
     let items = [
         user("hi"),
         assistant("Wait. "),
@@ -209,6 +215,7 @@ fn all_items_again_continue_the_task_only_if_they_are_unchanged() {
     ];
     let continued = |items: &[Value]| sending(items).with_history(&task(), &written);
     assert_eq!(sending(&items).answered_task(), Some(TASK));
+
     let expected = (
         vec![json!({ "question": "again", "value": "two" })],
         Some(2),
@@ -219,6 +226,7 @@ fn all_items_again_continue_the_task_only_if_they_are_unchanged() {
         (Vec::new(), Some(1)),
         "a repeat"
     );
+
     for (place, changed) in [
         (0, user("ho")),
         (1, assistant("Other.")),
@@ -229,6 +237,7 @@ fn all_items_again_continue_the_task_only_if_they_are_unchanged() {
         items[place] = changed;
         assert!(continued(&items).is_none(), "{place}");
     }
+
     let mut shortened = items.to_vec();
     shortened[3] = output(0, "[cut]");
     assert_eq!(
@@ -250,6 +259,7 @@ fn a_previous_response_takes_the_answers_to_all_its_items() {
         after(0, &[output(0, "x"), denial], written.clone()).unwrap(),
         (answers.clone(), Some(1))
     );
+
     assert_eq!(
         invalid_field(after(0, &[output(0, "x")], written.clone())),
         "input"
@@ -259,6 +269,7 @@ fn a_previous_response_takes_the_answers_to_all_its_items() {
         "input[0]",
         "a result approves nothing"
     );
+
     assert_eq!(
         invalid_field(after(0, &[assistant("Mine."), user("so")], written.clone())),
         "input[0]"
@@ -267,6 +278,7 @@ fn a_previous_response_takes_the_answers_to_all_its_items() {
         after(0, &[output(0, "x"), user("stop")], written.clone()).unwrap(),
         (answers[..1].to_vec(), None)
     );
+
     assert_eq!(
         after(2, &[user("so")], written).unwrap_err().code,
         ErrorCode::NotFound
@@ -284,6 +296,7 @@ fn a_message_answers_the_question_that_precedes_it() {
         after(0, &[user("Oslo")], written.clone()).unwrap(),
         expected
     );
+
     let named = read(json!({ "input": "Oslo", "conversation": { "id": "c" } })).unwrap();
     assert_eq!(
         outcome(named.after(&task(), &parts(written.clone())).unwrap()),
@@ -302,6 +315,7 @@ fn a_message_answers_the_question_that_precedes_it() {
         ),
         expected
     );
+
     let other = after(
         0,
         &[user("Rome")],

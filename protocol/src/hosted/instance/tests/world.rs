@@ -103,6 +103,7 @@ impl World {
             to_owner: VecDeque::new(),
             to_edges: VecDeque::new(),
         };
+
         (1..=clients).for_each(|client| world.connect(client, "friend"));
         world.settle();
         world.pages.values_mut().for_each(|page| page.heard.clear());
@@ -113,6 +114,7 @@ impl World {
         if let Some(dormant) = self.instance.make_dormant() {
             self.instance = dormant.revive(key(), self.instance.limits.clone());
         }
+
         for effect in self.instance.take(input, self.now_ms) {
             match effect {
                 Effect::FindHost if self.has_hosts => {
@@ -124,6 +126,7 @@ impl World {
                         count: 0,
                         frames: VecDeque::new(),
                     });
+
                     let node = NodeKey {
                         name: "host".into(),
                         incarnation: 1,
@@ -231,6 +234,7 @@ impl World {
             Some(Relayed::Respond(_, part)) => self.responses.push(part),
             Some(other) => panic!("{other:?}"),
         }
+
         true
     }
 
@@ -246,6 +250,7 @@ impl World {
         let Some(frame) = host.frames.pop_front() else {
             return false;
         };
+
         let c = &frame["c"];
         let n = frame["n"].as_u64().unwrap_or(0);
         host.count = frame["state"]
@@ -253,6 +258,7 @@ impl World {
             .or(frame["value"].as_u64())
             .unwrap_or(host.count)
             + u64::from(frame["t"] == "call");
+
         let done = json!({ "t": "done", "n": n, "value": host.count });
         let says = match frame["t"].as_str().unwrap() {
             "connect" if frame["id"] == "friend" => {
@@ -320,6 +326,7 @@ impl World {
         if let Some(job) = self.job.take() {
             self.run(job);
         }
+
         (self.host, self.to_owner, self.to_edges) = Default::default();
         self.instance = Instance::new(key(), self.instance.limits.clone(), true);
         for page in self.pages.values_mut() {

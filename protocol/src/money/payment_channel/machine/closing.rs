@@ -1,4 +1,5 @@
-//! The ways in which a payment channel ends: closed by both sides or by one, resolved by the operator, or never accepted.
+//! The ways in which a payment channel ends: closed by both sides or by one, resolved by the
+//! operator, or never accepted.
 
 use serde_json::json;
 
@@ -30,10 +31,12 @@ impl Channel {
         if is_closed_by_party && keeps_balances && self.signed_closing(by, request, now).is_ok() {
             return Ok((None, self.close_reply()));
         }
+
         self.check_open()?;
         if let Some(pending) = &self.pending {
             return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
         }
+
         self.check_total(paid)?;
         let mut closing = self.signed_closing(by, request, now)?;
         if !request.has_both_signatures() {
@@ -43,6 +46,7 @@ impl Channel {
                 let refusal = Refusal::field(ErrorCode::AmountMismatch, "final_balance_a", message);
                 return Err(refusal.with("expected", &self.balance_a));
             }
+
             let Some(notice) = self.notice.clone() else {
                 return Ok(self.give_notice(
                     by,
@@ -53,6 +57,7 @@ impl Channel {
                     now,
                 ));
             };
+
             // No transfer follows a notice, so both signatures are over the same statement.
             closing.signature_a = closing.signature_a.or(notice.signature_a);
             closing.signature_b = closing.signature_b.or(notice.signature_b);
@@ -60,6 +65,7 @@ impl Channel {
                 return Ok((None, self.close_reply()));
             }
         }
+
         let step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
         let answer = step.after.close_reply();
         Ok((Some(step), answer))
@@ -79,6 +85,7 @@ impl Channel {
             signature_b,
         } = request.clone();
         let statement = statement::close(&self.id, self.nonce, (final_balance_a, final_balance_b));
+
         for (side, field, signature) in [
             (Side::A, "signature_a", &signature_a),
             (Side::B, "signature_b", &signature_b),
@@ -97,6 +104,7 @@ impl Channel {
                 None => {}
             }
         }
+
         Ok(Closing {
             statement: Some(statement),
             signature_a,
@@ -115,6 +123,7 @@ impl Channel {
             event: event::CHANNEL_CLOSING,
             payload,
         }];
+
         let after = Self {
             notice: Some(notice),
             ..self.changed(now)
@@ -143,12 +152,14 @@ impl Channel {
         if resolution.key.is_some() && resolution.key == self.resolved_with {
             return Ok((None, channel_payload(self)));
         }
+
         if self.status != ChannelStatus::Disputed {
             return Err(Refusal::wrong_status(
                 ErrorCode::ChannelNotOpen,
                 self.status.as_str(),
             ));
         }
+
         let rest = |given: Amount| {
             let rest = self
                 .total()
@@ -156,6 +167,7 @@ impl Channel {
                 .and_then(Amount::from_micros);
             rest.ok_or_else(|| self.wrong_total())
         };
+
         let paid = match (resolution.balance_a, resolution.balance_b) {
             // Balances change by transfers that both have signed, and by nothing else.
             (None, None) => (self.balance_a, self.balance_b),
@@ -164,6 +176,7 @@ impl Channel {
             (Some(a), Some(b)) => (a, b),
         };
         self.check_total(paid)?;
+
         let closing = Closing {
             statement: None,
             signature_a: None,
@@ -203,6 +216,7 @@ impl Channel {
             notice: None,
             ..self.changed(now)
         };
+
         let payload = Json::of(&json!({
             "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": paid.0,
             "balance_b": paid.1, "resolved": by_operator,

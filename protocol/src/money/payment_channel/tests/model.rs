@@ -1,7 +1,9 @@
-//! Exhaustive model check to a fixed depth, starting from an offered channel that may be accepted or cancelled.
+//! Exhaustive model check to a fixed depth, starting from an offered channel that may be accepted
+//! or cancelled.
 //!
-//! Anything a party could have signed in any state it saw may arrive later, repeatedly or never. A crash before the
-//! commit equals a lost message; one before the reply equals a repeat. Five minutes may pass after any step.
+//! Anything a party could have signed in any state it saw may arrive later, repeatedly or never. A
+//! crash before the commit equals a lost message; one before the reply equals a repeat. Five
+//! minutes may pass after any step.
 //!
 //! Signatures are real. The channel is compared with its ledger entries, and both with the history.
 
@@ -105,6 +107,7 @@ impl Signers {
                 -amount_micros
             };
             let after = (balance_a - paid, total - balance_a + paid);
+
             // A party that tries to overdraw still has to sign some balances.
             let balances = (micros(after.0.max(0)), micros(after.1.max(0)));
             let channel = &world.channel.id;
@@ -117,6 +120,7 @@ impl Signers {
                 amount,
                 balances,
             };
+
             let statement = if ack {
                 text.acknowledge()
             } else {
@@ -129,6 +133,7 @@ impl Signers {
                 key: None,
             }
         };
+
         match sent {
             Sent::Accept { by } => Command::Party(agent(by), Action::Accept(Some(key(by)))),
             Sent::Cancel { by } => Command::Party(agent(by), Action::Cancel),
@@ -184,6 +189,7 @@ impl World {
             (channel.accounts().side(Side::A).key(), 2),
             (channel.accounts().side(Side::B).key(), 0),
         ]);
+
         let mut world = Self {
             channel,
             now: at(1),
@@ -220,6 +226,7 @@ impl World {
             }
             return;
         }
+
         let nonce = self.channel.nonce;
         let balance_a = self.channel.balance_a.micros();
         for side in [Side::A, Side::B] {
@@ -231,6 +238,7 @@ impl World {
                     balance_a,
                 });
             }
+
             if let Some(pending) = &self.channel.pending {
                 let micros = pending.amount.micros();
                 let nonce = pending.nonce;
@@ -250,6 +258,7 @@ impl World {
                 });
             }
         }
+
         self.network.insert(Sent::Dispute { by: Side::A });
         self.network.insert(Sent::Resolve);
         self.network.insert(Sent::FiveMinutes);
@@ -265,6 +274,7 @@ impl World {
         let command = signers.command(sent, self);
         let (step, answer) = self.channel.decide(&command, now, PERIODS);
         self.nothing_signed_is_refused(sent, &answer);
+
         let step = step?;
         let mut world = Self {
             now,
@@ -272,7 +282,9 @@ impl World {
         };
         let before = std::mem::replace(&mut world.channel, step.after);
         let after = world.channel.clone();
-        // The version grows with each change, so that the store notices a decision on an older record.
+
+        // The version grows with each change, so that the store notices a decision on an older
+        // record.
         assert_eq!(after.version, before.version + 1);
         assert!(after.nonce >= before.nonce, "{sent:?}");
         let is_accepted =
@@ -282,6 +294,7 @@ impl World {
         } else {
             0
         };
+
         assert_eq!(
             after.total(),
             before.total() + put_in,
@@ -298,6 +311,7 @@ impl World {
                 "{sent:?}"
             );
         }
+
         if before.status == ChannelStatus::Disputed {
             assert_eq!(
                 sent,
@@ -305,6 +319,7 @@ impl World {
                 "only a resolution changes a disputed channel"
             );
         }
+
         let executed = after.last != before.last;
         if executed {
             let last = after.last.as_ref().unwrap();
@@ -316,6 +331,7 @@ impl World {
                 None,
                 "twice"
             );
+
             assert!(
                 !world.burnt.contains(&last.nonce),
                 "{sent:?} executes what was burnt"
@@ -324,6 +340,7 @@ impl World {
                 (last.nonce, Some(last.nonce)),
                 (after.nonce, before.pending.map(|pending| pending.nonce))
             );
+
             assert_eq!(
                 key(from).verify(&last.propose_statement, &last.propose_signature),
                 Ok(())
@@ -339,13 +356,14 @@ impl World {
             );
             world.burnt.insert(after.nonce);
         }
+
         world.post(step.entry.as_ref(), executed);
         world.sign_all();
         Some(world)
     }
 
-    /// What both have signed, and neither has taken back, is not refused: an acknowledgement of what is pending, and
-    /// the closing of the state as it is.
+    /// What both have signed, and neither has taken back, is not refused: an acknowledgement of
+    /// what is pending, and the closing of the state as it is.
     fn nothing_signed_is_refused(&self, sent: Sent, answer: &Result<Json, Refusal>) {
         let is_due = self
             .channel
@@ -354,6 +372,7 @@ impl World {
         if self.channel.status != ChannelStatus::Open || is_due {
             return;
         }
+
         match (sent, &self.channel.pending) {
             (
                 Sent::Acknowledge {
@@ -385,6 +404,7 @@ impl World {
                 "{} happens twice",
                 entry.operation
             );
+
             for posting in &entry.postings {
                 let balance = self.ledger.entry(posting.account.key()).or_default();
                 *balance += posting.delta.0;
@@ -392,6 +412,7 @@ impl World {
                 assert!(*balance >= 0 || !is_side, "a side below zero");
             }
         }
+
         assert_eq!(self.ledger.values().sum::<i64>(), 0);
         let side = |side| self.ledger[&self.channel.accounts().side(side).key()];
         let held = (side(Side::A), side(Side::B));
@@ -422,6 +443,7 @@ fn no_order_of_messages_breaks_a_channel() {
         if depth == DEPTH {
             continue;
         }
+
         for sent in world.network.clone() {
             decided += 1;
             let Some(next) = world.after(sent, &mut signers) else {
@@ -434,6 +456,7 @@ fn no_order_of_messages_breaks_a_channel() {
             }
         }
     }
+
     println!(
         "{} states, {decided} decisions, nonces to {deepest_nonce}, {closed} closed",
         seen.len()

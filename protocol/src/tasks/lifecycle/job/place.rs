@@ -14,7 +14,8 @@ impl Job {
         matches!(self.work.phase, Phase::Limited(_))
     }
 
-    /// Whether it has moved to or from a wait lane and nothing else, so that nobody is sent its task.
+    /// Whether it has moved to or from a wait lane and nothing else, so that nobody is sent its
+    /// task.
     #[must_use]
     pub fn has_only_changed_lanes(&self) -> bool {
         let is_move = |effect: &Effect| matches!(effect, Effect::Limited(_) | Effect::Admitted);

@@ -1,6 +1,8 @@
-//! What a job learns from the store before its events apply: its step records, and its older answers.
+//! What a job learns from the store before its events apply: its step records, and its older
+//! answers.
 //!
-//! Records commit with chunks, which change no job. So a job learns of them only when an attempt ends.
+//! Records commit with chunks, which change no job. So a job learns of them only when an attempt
+//! ends.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +15,12 @@ use crate::tasks::record::terms::Recorded;
 const ANSWERS_KEPT_MAX: usize = 64;
 
 impl Job {
-    /// Notes that the task has records, of which so many have completed. If those are more than before, its tries
-    /// count anew.
+    /// Notes that the task has records, of which so many have completed. If those are more than
+    /// before, its tries count anew.
     ///
-    /// `last_writer` is the newest attempt that has recorded an operation. If that is the current one, the task takes its
-    /// worker's newer version, because older code might not recognise those records and would run their steps again.
+    /// `last_writer` is the newest attempt that has recorded an operation. If that is the current
+    /// one, the task takes its worker's newer version, because older code might not recognise those
+    /// records and would run their steps again.
     pub fn note_records(&mut self, completed: u32, last_writer: u32, now: Timestamp) {
         let is_upgraded = self.work.claim.is_some()
             && last_writer == self.work.attempt
@@ -28,9 +31,11 @@ impl Job {
         if before == Some(completed) && !is_upgraded || self.is_direct() {
             return;
         }
+
         if completed > before.unwrap_or(0) && !self.work.policy.given().tries {
             self.work.tries.clear();
         }
+
         self.update_task(&[], now);
         self.update_record(&[]);
         let Subject::Task(task) = &mut self.subject else {
@@ -39,6 +44,7 @@ impl Job {
         let Some(record) = &mut task.queue else {
             return;
         };
+
         if is_upgraded || record.recorded.is_none() {
             record.recorded = Some(Recorded {
                 version: self.work.version,
@@ -64,7 +70,8 @@ impl Job {
         fingerprints
     }
 
-    /// Notes that these steering messages have become a turn, so that a retry does not get them as well.
+    /// Notes that these steering messages have become a turn, so that a retry does not get them as
+    /// well.
     pub(crate) fn settle_messages(&mut self, messages: Vec<MessageId>) {
         self.work.waits.answering_messages.extend(messages);
         self.copy_waits();

@@ -12,6 +12,7 @@ pub(super) fn note_effects(record: &mut QueueRecord, effects: &[Effect]) {
     let Some(worker) = &mut record.named_worker else {
         return;
     };
+
     if effects
         .iter()
         .any(|effect| matches!(effect, Effect::Strike(_) | Effect::Reassigned { .. }))
@@ -22,13 +23,15 @@ pub(super) fn note_effects(record: &mut QueueRecord, effects: &[Effect]) {
         .iter()
         .any(|effect| matches!(effect, Effect::Requeued(_, Reason::Released, ..)))
     {
-        // The server took the claim back, so the worker may never have learned that the task had moved to it.
+        // The server took the claim back, so the worker may never have learned that the task had
+        // moved to it.
         record.named_worker = None;
     }
 }
 
 impl Job {
-    /// Compares the worker of a claim that has just begun with `previous`. An unknown earlier worker counts as another one.
+    /// Compares the worker of a claim that has just begun with `previous`. An unknown earlier
+    /// worker counts as another one.
     pub(crate) fn note_move(&mut self, agent: AgentId, name: &str, previous: Option<&LastWorker>) {
         let has_run = !self.work.is_first_attempt()
             || self
@@ -46,6 +49,7 @@ impl Job {
         let Some(record) = &mut task.queue else {
             return;
         };
+
         let attempt = self.work.attempt;
         record.named_worker = Some(Box::new(LastWorker {
             agent,
@@ -58,7 +62,8 @@ impl Job {
     /// Until when this queued job may wait for `worker`.
     #[must_use]
     pub fn sticky_until(&self, worker: &LastWorker) -> Option<Timestamp> {
-        // Before its first attempt, a task's deadline has stood still only for as long as the task was held.
+        // Before its first attempt, a task's deadline has stood still only for as long as the task
+        // was held.
         let held_ms = if self.work.attempt == 0 {
             self.work.waits.paused_ms
         } else {

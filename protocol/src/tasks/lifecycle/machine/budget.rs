@@ -1,5 +1,6 @@
-//! The transitions of a budget that waits or asks. The tasks of a tree's budget sleep until their root wakes them. Those
-//! of a rule's are held, and the batch that takes the yes raises the allowance.
+//! The transitions of a budget that waits or asks. The tasks of a tree's budget sleep until their
+//! root wakes them. Those of a rule's are held, and the batch that takes the yes raises the
+//! allowance.
 
 use std::slice;
 
@@ -24,9 +25,11 @@ impl Step<'_> {
         if grants < budget.grants {
             return self.effects.push(Effect::Resumed(vec![task]));
         }
+
         if budget.stopped.len() < STOPPED_MAX && !budget.stopped.contains(&task) {
             budget.stopped.push(task);
         }
+
         if let Some(question) = question.filter(|_| budget.question.is_none()) {
             let expires_at = self.now.plus_ms(QUESTION_MS);
             budget.question = Some((question.id.clone(), expires_at));
@@ -79,6 +82,7 @@ impl Step<'_> {
             budget.grants += 1;
             self.resume_stopped();
         }
+
         if !is_yes {
             self.work.waits.budget.declined_at = Some(self.now);
         }
@@ -96,6 +100,7 @@ impl Step<'_> {
         {
             self.withdraw_rule_question();
         }
+
         if let Some((question, _)) = self
             .work
             .waits
@@ -111,6 +116,7 @@ impl Step<'_> {
             };
             self.take_answer(&no, AnsweredBy::Default);
         }
+
         self.fail_if_declined();
     }
 

@@ -1,4 +1,5 @@
-//! The transitions that only tasks with step records have: waking for each branch, withdrawing, and long sleeps.
+//! The transitions that only tasks with step records have: waking for each branch, withdrawing, and
+//! long sleeps.
 
 use std::collections::HashSet;
 
@@ -16,7 +17,8 @@ use crate::tasks::record::waits::FirstWake;
 
 /// A parked task wakes at once when one in so many of its children has ended.
 const CHILDREN_PER_WAKE: usize = 8;
-/// Until then an end waits for others: this long for each awaited child, as a replay costs more for each.
+/// Until then an end waits for others: this long for each awaited child, as a replay costs more for
+/// each.
 const JOIN_MS_PER_CHILD: i64 = 10;
 /// A shorter sleep is not worth reading and locking the task's ancestors.
 const LONG_SLEEP_MS: i64 = 60_000;
@@ -35,7 +37,8 @@ impl Step<'_> {
         ))
     }
 
-    /// Makes time for a sleep or a delayed child, in this task and in its ancestors, whose failure would cancel it.
+    /// Makes time for a sleep or a delayed child, in this task and in its ancestors, whose failure
+    /// would cancel it.
     pub(super) fn make_time(&mut self, needs_ms: i64) {
         self.extend_deadline(needs_ms);
         self.effects.push(Effect::NeedsTime(needs_ms));
@@ -51,7 +54,8 @@ impl Step<'_> {
         }
     }
 
-    /// A worker announces only the sleeps that come close to its own task's deadline, but an ancestor's may be much nearer.
+    /// A worker announces only the sleeps that come close to its own task's deadline, but an
+    /// ancestor's may be much nearer.
     pub(super) fn tell_ancestors_of_sleep(&mut self, wait: &Wait) {
         self.effects.extend(
             wait.sleep_ms
@@ -108,7 +112,8 @@ impl Step<'_> {
         }
     }
 
-    /// Parks the task until any one of its waits has ended. One may have ended while the request was on its way.
+    /// Parks the task until any one of its waits has ended. One may have ended while the request
+    /// was on its way.
     pub(super) fn park_until_first(&mut self, claim: Claim, wait: &Wait, questions: &[String]) {
         self.park(claim);
         let awaited: HashSet<TaskId> = wait.children.iter().flatten().copied().collect();
@@ -120,6 +125,7 @@ impl Step<'_> {
             .copied()
             .filter(|child| awaited.contains(child))
             .collect();
+
         waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
         waits.events = wait.events.keys().cloned().collect();
         waits.first = Some(FirstWake {
@@ -127,6 +133,7 @@ impl Step<'_> {
             at: None,
             listens: wait.listens,
         });
+
         let has_ended = waits.children.len() < awaited.len()
             || questions.iter().any(|id| waits.question(id).is_none());
         let is_endless = awaited.is_empty()
@@ -134,6 +141,7 @@ impl Step<'_> {
             && wait.events.is_empty()
             && !waits.is_asking()
             && !wait.listens;
+
         let has_news = waits.is_resumed || wait.listens && waits.is_steered;
         if has_ended || is_endless || has_news || wait.sleep_ms == Some(0) {
             self.wake();
@@ -153,6 +161,7 @@ impl Step<'_> {
         let Some(place) = waits.children.iter().position(|awaited| *awaited == child) else {
             return;
         };
+
         waits.children.remove(place);
         let left = waits.children.len();
         match &mut waits.first {

@@ -62,6 +62,7 @@ impl Step<'_> {
                 None => format!("{why} while no worker was running the task"),
             },
         };
+
         let last_error = self.work.last_error.as_ref();
         let has_failed = self
             .work
@@ -75,6 +76,7 @@ impl Step<'_> {
             step,
             rule,
         };
+
         let error = Json::of(&DeadLetter {
             kind,
             message,

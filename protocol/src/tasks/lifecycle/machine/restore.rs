@@ -1,7 +1,8 @@
 //! What happens to an open job when the store is restored from a backup.
 //!
-//! A worker may have outlived the restore, and be ahead of what the store knows. If it continued, the output and the step
-//! records from the lost time would be missing. So no earlier claim stays valid, and a job that cannot be replayed fails.
+//! A worker may have outlived the restore, and be ahead of what the store knows. If it continued,
+//! the output and the step records from the lost time would be missing. So no earlier claim stays
+//! valid, and a job that cannot be replayed fails.
 
 use super::Step;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -36,6 +37,7 @@ impl Step<'_> {
         if self.work.status().is_final() || self.work.restored_at == Some(at) {
             return;
         }
+
         let held = self.work.held();
         self.revoke(Reason::Released);
         if is_only_offered {
@@ -45,16 +47,21 @@ impl Step<'_> {
         if let Some(obstacle) = held.and_then(|claim| self.obstacle_to_replay(claim)) {
             return self.fail_after_restore(obstacle);
         }
+
         match held {
             Some(claim) if self.claim_waits() => self.park_without_worker(claim),
             Some(claim) => self.release(claim, Some(RESTORED.to_owned())),
             None => self.work.claim = None,
         }
-        // The gap depends on the time, so that restoring one backup twice does not give out the same numbers twice.
+
+        // The gap depends on the time, so that restoring one backup twice does not give out the
+        // same numbers twice.
         let gap = ATTEMPTS_SKIPPED * (1 + (at.unix_ms_unsigned() % 997) as u32);
         self.work.attempt_floor = self.work.attempt.max(self.work.attempt_floor) + gap;
         self.work.restored_at = Some(at);
-        // A client of the task's channel may have output from the lost time, so the next output must restart it.
+
+        // A client of the task's channel may have output from the lost time, so the next output
+        // must restart it.
         self.work.output_of = self.work.output_of.max(1);
     }
 
@@ -65,7 +72,8 @@ impl Step<'_> {
         (self.work.policy.tries_max == 1).then_some("the task was running and allows only one try")
     }
 
-    /// A provider that works without a claim may have begun in the lost time, and its call does not say whether it has.
+    /// A provider that works without a claim may have begun in the lost time, and its call does not
+    /// say whether it has.
     pub(super) fn refuse_unclaimed_work(&mut self) -> Result<(), Refusal> {
         if !self.work.is_unclaimed_since_restore() {
             return Ok(());

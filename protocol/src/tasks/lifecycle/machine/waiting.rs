@@ -1,4 +1,5 @@
-//! The transitions of waiting: asking, answering, parking and waking, and the signals of related tasks.
+//! The transitions of waiting: asking, answering, parking and waking, and the signals of related
+//! tasks.
 
 use serde_json::json;
 
@@ -35,6 +36,7 @@ impl Step<'_> {
                 None,
             );
         }
+
         self.apply_budget_timeout();
         self.defer_expiry();
         let now = self.now;
@@ -52,6 +54,7 @@ impl Step<'_> {
             self.end(Ending::failed(Json::of(&error)), None);
             return self.effects.push(Effect::DeadLetter);
         }
+
         for Question { id, default, .. } in expired {
             self.take_answer(
                 &Answer {
@@ -62,13 +65,15 @@ impl Step<'_> {
                 AnsweredBy::Default,
             );
         }
+
         if self.work.waits.wakes_at().is_some_and(|until| until <= now) {
             self.wake();
         }
     }
 
-    /// Another wait may have ended before a question expired, and so have won a race against it. Only a replay can tell, so
-    /// the question does not fail a task that is still waiting for the worker which would have withdrawn it.
+    /// Another wait may have ended before a question expired, and so have won a race against it.
+    /// Only a replay can tell, so the question does not fail a task that is still waiting for the
+    /// worker which would have withdrawn it.
     fn defer_expiry(&mut self) {
         let now = self.now;
         let wakes_at = self.work.waits.wakes_at();
@@ -89,7 +94,8 @@ impl Step<'_> {
         }
     }
 
-    /// Stops the deadline while the task waits for a person or for older turns, and lets it run again afterwards.
+    /// Stops the deadline while the task waits for a person or for older turns, and lets it run
+    /// again afterwards.
     pub(super) fn update_pause(&mut self) {
         let is_held = matches!(self.work.phase, Phase::Held(_));
         let waits = &mut self.work.waits;
@@ -97,6 +103,7 @@ impl Step<'_> {
         if !matches!(self.work.phase, Phase::Queued | Phase::Limited(_)) {
             waits.rule = None;
         }
+
         if is_held || !waits.open.is_empty() || !waits.asking.is_empty() {
             waits.paused_at.get_or_insert(self.now);
         } else if let Some(since) = waits.paused_at.take() {
@@ -124,9 +131,11 @@ impl Step<'_> {
                 .push(Effect::Steps(claim.agent, writes.clone()));
             self.withdraw_questions(writes);
         }
+
         if let Some(needs_ms) = wait.needs_ms {
             self.make_time(needs_ms);
         }
+
         self.tell_ancestors_of_sleep(wait);
         let has_reason = !wait.questions.is_empty()
             || wait.children.is_some()
@@ -140,12 +149,14 @@ impl Step<'_> {
             self.work.waits.asked_in = self.work.attempt;
             self.ask(&wait.questions, self.now.plus_ms(wait.expires_ms));
         }
+
         if let Some(questions) = &wait.until_first {
             return self.park_until_first(claim, wait, questions);
         }
         if !parks {
             return self.act(claim, &wait.act);
         }
+
         let was_answered = !wait.questions.is_empty() && !self.work.waits.is_asking();
         self.park(claim);
         let is_awaited = |child: &TaskId| {
@@ -160,6 +171,7 @@ impl Step<'_> {
             .copied()
             .filter(is_awaited)
             .collect();
+
         self.work.waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
         self.work.waits.events = wait.events.keys().cloned().collect();
         if was_answered
@@ -170,7 +182,8 @@ impl Step<'_> {
         }
     }
 
-    /// A plain release by a worker that has asked. It is not barred, and its output is kept if it still waits.
+    /// A plain release by a worker that has asked. It is not barred, and its output is kept if it
+    /// still waits.
     pub(super) fn release_after_asking(&mut self, claim: Claim) {
         if self.work.waits.is_asking() {
             self.write_step();
@@ -189,8 +202,8 @@ impl Step<'_> {
         self.work.completed_steps.is_some()
     }
 
-    /// Parks a task whose worker was lost while it waited for answers. With records another branch may have been at
-    /// work, which only a replay can tell.
+    /// Parks a task whose worker was lost while it waited for answers. With records another branch
+    /// may have been at work, which only a replay can tell.
     pub(super) fn park_without_worker(&mut self, claim: Claim) {
         self.set_parked(claim);
         if self.has_records() {
@@ -203,7 +216,8 @@ impl Step<'_> {
         self.has_asked() && self.work.waits.is_asking()
     }
 
-    /// Parks the task for its worker. An expired question that the worker has not withdrawn is still needed, and falls due.
+    /// Parks the task for its worker. An expired question that the worker has not withdrawn is
+    /// still needed, and falls due.
     pub(super) fn park(&mut self, claim: Claim) {
         for open in self
             .work
@@ -259,6 +273,7 @@ impl Step<'_> {
         if waits.is_asking() || asks_for_budget {
             self.effects.push(Effect::QuestionsWithdrawn);
         }
+
         waits.budget.declined_at = None;
         waits.open.clear();
         waits.asking.clear();
@@ -287,6 +302,7 @@ impl Step<'_> {
         let Some(is_own) = questions.first().map(|question| question.task_id.is_none()) else {
             return;
         };
+
         let part = Part::new(PartKind::Wait)
             .with("questions", &questions)
             .with("expires_at", &expires_at);
@@ -324,6 +340,7 @@ impl Step<'_> {
             };
             self.effects.extend(request.options.clone().map(replace));
         }
+
         request
             .answers
             .iter()
@@ -341,6 +358,7 @@ impl Step<'_> {
         else {
             return;
         };
+
         let OpenQuestion {
             question,
             expires_at,
@@ -351,7 +369,9 @@ impl Step<'_> {
             ends_step,
             ..
         } = question;
-        // After an outage the server notices an expiry late, which must not change the winner of a race.
+
+        // After an outage the server notices an expiry late, which must not change the winner of a
+        // race.
         let at = expires_at.map_or(self.now, |expiry| expiry.min(self.now));
         waits
             .answered
@@ -366,12 +386,14 @@ impl Step<'_> {
             0,
             Some(at),
         );
+
         self.effects.push(Effect::Answered {
             answer: Box::new(answer.clone()),
             by,
             descendant,
             at,
         });
+
         self.take_budget_answer(answer);
         if descendant.is_none() && (self.work.waits.first.is_some() || !self.work.waits.is_asking())
         {
@@ -417,6 +439,7 @@ impl Step<'_> {
                 self.note_steering();
             }
         }
+
         self.effects.push(Effect::Noted(Box::new(note.clone())));
     }
 

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Records from lines of `name kind status began order parent?`, numbered from 1. A name with `!` is a cleanup.
+/// Records from lines of `name kind status began order parent?`, numbered from 1. A name with `!`
+/// is a cleanup.
 fn records(lines: &[&str]) -> Vec<StepRecord> {
     let read = |(number, line): (u32, &&str)| {
         let words: Vec<&str> = line.split(' ').collect();
@@ -56,6 +57,7 @@ fn a_retry_runs_only_the_failed_step_unless_it_names_an_earlier_one() {
         plan(&ORDER, TaskStatus::Failed, Some(Json::of(&2))),
         Ok(Some([vec![2], vec![3]]))
     );
+
     assert_eq!(
         after_failure(&ORDER, Some("reserve")),
         Some([vec![1, 2], vec![3]])
@@ -84,6 +86,7 @@ fn after_a_cleanup_the_caller_has_to_choose() {
             .unwrap_err()
             .contains("'refund' ran after the failure")
     );
+
     assert_eq!(
         after_failure(&refunded, Some("ship")),
         Some([vec![2], vec![3]])
@@ -115,6 +118,7 @@ fn starting_inside_a_step_reopens_that_step() {
         after_failure(&nested, Some("b")),
         Some([vec![3], vec![1, 4]])
     );
+
     assert_eq!(
         after_failure(&nested, Some("tool")),
         Some([vec![1, 2, 3], vec![4]])
@@ -223,6 +227,7 @@ fn the_children_that_lost_a_race_are_continued_only_if_that_race_runs_again() {
         after_failure(&race("race race failed 0 1"), None),
         Some([vec![], vec![1, 3, 4]])
     );
+
     assert_eq!(
         after_failure(&race("race race completed 0 1"), None),
         Some([vec![], vec![4]])

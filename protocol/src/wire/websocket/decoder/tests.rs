@@ -23,6 +23,7 @@ fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
             frame.extend_from_slice(&(long as u64).to_be_bytes());
         }
     }
+
     frame.extend_from_slice(&mask);
     frame.extend(
         payload
@@ -76,6 +77,7 @@ fn messages_fragments_and_control_frames_in_between() {
         client_frame(0x81, b"never read"),
     ]
     .concat();
+
     let (log, error) = run(&mut bytes, LIMITS);
     assert_eq!(error, None);
     assert_eq!(
@@ -188,6 +190,7 @@ fn every_breach_has_its_close_code() {
     ] {
         assert_eq!(error_of(&frames), (code, reason));
     }
+
     let many = [
         vec![client_frame(0x01, b"")],
         vec![client_frame(0x00, b""); 4],
@@ -218,6 +221,7 @@ fn a_finished_fragmented_message_is_given_back() {
         client_frame(0x81, b"c"),
     ]
     .concat();
+
     let mut at = 0;
     for _ in 0..3 {
         match decoder.decode(&mut bytes[at..], LIMITS).unwrap() {
@@ -225,11 +229,13 @@ fn a_finished_fragmented_message_is_given_back() {
             other => panic!("{other:?}"),
         }
     }
+
     assert!(!decoder.holds_fragments());
 }
 
 proptest! {
-    /// Cutting the byte stream anywhere changes nothing: the decoder waits, and goes on where it was.
+    /// Cutting the byte stream anywhere changes nothing: the decoder waits, and goes on where it
+    /// was.
     #[test]
     fn cuts_do_not_matter(payloads in proptest::collection::vec(".{0,300}", 1..6), cuts in proptest::collection::vec(1_usize..40, 1..60)) {
         let whole: Vec<u8> = payloads.iter().flat_map(|text| client_frame(0x81, text.as_bytes())).collect();

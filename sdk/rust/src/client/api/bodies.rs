@@ -146,6 +146,7 @@ impl Download {
                 ),
             ));
         }
+
         let known = (self.given.min(end) - start) as usize;
         self.given = self.given.max(end);
         self.open = Some((body, end));
@@ -163,6 +164,7 @@ impl Download {
             headers,
             Bytes::new(),
         )?;
+
         let response = api.send(request).await?;
         match response.status() {
             // A proxy may ignore the range.

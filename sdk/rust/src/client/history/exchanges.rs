@@ -1,7 +1,8 @@
 //! Puts a history in the order that the strictest providers and chat templates demand.
 //!
-//! At most one system message comes first. Then the user and the assistant alternate, beginning with the user. Before
-//! the assistant answers it may call tools, and each call has an id of its own and a result.
+//! At most one system message comes first. Then the user and the assistant alternate, beginning
+//! with the user. Before the assistant answers it may call tools, and each call has an id of its
+//! own and a result.
 
 use std::collections::{HashMap, HashSet};
 
@@ -67,11 +68,13 @@ impl ToolCall {
         };
         self.has_result = true;
         self.is_error = !error.is_null();
+
         let said = as_text(&without_files(if self.is_error {
             error
         } else {
             &result["output"]
         }));
+
         // Anthropic refuses an error without a text.
         self.result = if self.is_error && is_blank(&said) {
             "error".into()
@@ -148,11 +151,13 @@ pub(super) fn exchanges_of(messages: &[HistoryMessage], suits: fn(&File) -> bool
     for (place, message) in messages.iter().enumerate() {
         reader.read(message, place + 1 == messages.len(), suits);
     }
+
     let mut said = reader.exchanges;
     said.retain(|exchange| exchange.role == "user" || !exchange.is_empty());
     if said.is_empty() {
         return said;
     }
+
     let (system, others): (Vec<Exchange>, Vec<Exchange>) =
         said.into_iter().partition(Exchange::is_system);
     system
@@ -174,6 +179,7 @@ fn alternating(exchanges: Vec<Exchange>) -> Vec<Exchange> {
         }
         listed.push(exchange);
     }
+
     for exchange in listed.iter_mut().filter(|exchange| exchange.is_empty()) {
         *exchange = Exchange::note("user", NO_MESSAGE);
     }
@@ -189,8 +195,8 @@ struct Reader {
     /// Whether a text would continue the last paragraph.
     is_in_text: bool,
     is_suspect: bool,
-    /// By a call's id in the history: the place of the newest exchange with such a call. Some models count anew in
-    /// each reply.
+    /// By a call's id in the history: the place of the newest exchange with such a call. Some
+    /// models count anew in each reply.
     callers: HashMap<String, usize>,
     /// The calls that the client was asked to run, by the ids of their questions.
     asked: HashMap<String, String>,
@@ -211,15 +217,18 @@ impl Reader {
         self.is_open = false;
         self.is_suspect = !matches!(role, "system" | "developer")
             && message.parts.iter().any(|part| part["suspect"] == true);
+
         for part in message.parts.iter().filter(|part| part["parent"].is_null()) {
             self.read_tools(part);
             if role != "tool" {
                 self.read_content(role, part, is_last, suits);
             }
         }
+
         if role == "tool" && !message.text.is_empty() {
             self.add_result("", &json!({ "output": message.text }));
         }
+
         // A later message may still bring a result, but it replaces none.
         let exchanges = &self.exchanges;
         self.callers
@@ -363,6 +372,7 @@ impl Reader {
         if has_calls == Some(true) && is_blank(said) {
             return;
         }
+
         let continues = self.is_in_text && has_calls == Some(false);
         let is_suspect = self.is_suspect;
         let paragraphs = &mut self.exchange(role).paragraphs;
@@ -382,6 +392,7 @@ impl Reader {
             id = format!("call{number:05}");
             number += 1;
         }
+
         let call = ToolCall {
             part,
             id,
@@ -394,7 +405,8 @@ impl Reader {
     }
 
     fn add_result(&mut self, id: &str, result: &Value) {
-        // No API takes a result without a call, and as a user's message it would pass for an instruction.
+        // No API takes a result without a call, and as a user's message it would pass for an
+        // instruction.
         let known = self.callers.get(id).copied();
         let place = known.unwrap_or_else(|| self.add_call(json!({ "id": id })));
         let calls = &mut self.exchanges[place].calls;

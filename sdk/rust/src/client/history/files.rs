@@ -1,4 +1,5 @@
-//! A history's files: what each one is, which APIs take it, and the text that stands for it at the others.
+//! A history's files: what each one is, which APIs take it, and the text that stands for it at the
+//! others.
 
 use base64::engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD};
 use base64::{Engine, alphabet};
@@ -14,8 +15,8 @@ use crate::error::{Error, Result};
 use crate::older_lists::has_older_lists;
 
 const PDF: &str = "application/pdf";
-/// The formats that every provider takes, each with the place and the bytes of its signature. Anthropic refuses a
-/// file whose bytes are of another format than its type.
+/// The formats that every provider takes, each with the place and the bytes of its signature.
+/// Anthropic refuses a file whose bytes are of another format than its type.
 const SIGNATURES: [(&str, usize, &[u8]); 6] = [
     ("image/png", 0, b"\x89PNG"),
     ("image/jpeg", 0, b"\xff\xd8\xff"),
@@ -24,7 +25,8 @@ const SIGNATURES: [(&str, usize, &[u8]); 6] = [
     ("image/webp", 8, b"WEBP"),
     (PDF, 0, b"%PDF-"),
 ];
-/// HEIC and AVIF, BMP, TIFF, and SVG or a web page, which people save under the names of the formats above.
+/// HEIC and AVIF, BMP, TIFF, and SVG or a web page, which people save under the names of the
+/// formats above.
 const OTHER_SIGNATURES: [(usize, &[u8]); 5] = [
     (4, b"ftyp"),
     (0, b"BM"),
@@ -79,6 +81,7 @@ impl File {
             is_in_last_message,
             ..Self::default()
         };
+
         let Some(inline) = after_scheme(url, "data:") else {
             let path = url
                 .split(['?', '#'])
@@ -94,12 +97,14 @@ impl File {
             } else {
                 essence(&declared)
             };
+
             return Self {
                 media_type: media_type.into(),
                 link: url.into(),
                 ..file
             };
         };
+
         let (header, body) = inline.split_once(',').unwrap_or((inline, ""));
         let header = header.to_lowercase();
         let body: Vec<u8> = percent_decode_str(body).collect();
@@ -108,12 +113,14 @@ impl File {
         } else {
             body
         };
+
         let is_vague = essence(&declared) == UNKNOWN || declared.contains('*');
         let media_type = type_of(
             &content,
             essence(if is_vague { &header } else { &declared }),
         )
         .to_owned();
+
         let declared_encoding = charset::declared(&declared).or_else(|| charset::declared(&header));
         let is_latin_1 = declared.contains("iso-8859-1") || header.contains("iso-8859-1");
         Self {
@@ -175,7 +182,8 @@ impl File {
         self.is_image_or_pdf() && self.is_inline_or_https() && !self.is_large_image()
     }
 
-    /// The provider is unknown. A file that only some take can thus fail its own turn, but no later one.
+    /// The provider is unknown. A file that only some take can thus fail its own turn, but no later
+    /// one.
     pub fn suits_ai_sdk(&self) -> bool {
         if !self.is_in_last_message {
             return self.suits_anthropic();
@@ -201,6 +209,7 @@ impl File {
         } else {
             format!("File {name} ({media_type})")
         };
+
         // With a reference a tool can read the file.
         let address = reference.as_ref().unwrap_or(link);
         let is_named = (1..=URL_CHARS_MAX).contains(&address.chars().count());
@@ -209,6 +218,7 @@ impl File {
         } else {
             String::new()
         };
+
         let is_cut = !self.is_in_last_message && content.len() > EARLIER_TEXT_BYTES_MAX;
         let shown = if is_cut {
             &content[..EARLIER_TEXT_BYTES_MAX]
@@ -221,6 +231,7 @@ impl File {
         } else {
             self.decode(shown)
         };
+
         let is_control = |character: char| matches!(character, '\0'..='\x08' | '\x0e'..='\x1a');
         if decoded.is_empty() || decoded.contains(is_control) {
             return format!("[{label}{place}, not shown]");
@@ -267,6 +278,7 @@ pub fn inline_bytes(inline: &str) -> Result<Vec<u8>> {
     if !header.to_lowercase().ends_with("base64") {
         return Ok(body);
     }
+
     let content = from_base64(&body);
     let has_digits = body
         .iter()
@@ -278,7 +290,8 @@ pub fn inline_bytes(inline: &str) -> Result<Vec<u8>> {
     }
 }
 
-/// A tool's output with text in place of its files. A model cannot read base64, and pays for each character.
+/// A tool's output with text in place of its files. A model cannot read base64, and pays for each
+/// character.
 pub(super) fn without_files(output: &Value) -> Value {
     match output {
         Value::Array(items) => Value::Array(items.iter().map(without_files).collect()),
@@ -341,6 +354,7 @@ fn type_of<'a>(content: &[u8], declared: &'a str) -> &'a str {
             return known;
         }
     }
+
     let is_other = OTHER_SIGNATURES
         .iter()
         .any(|(start, signature)| has_at(content, *start, signature));
@@ -351,7 +365,8 @@ fn type_of<'a>(content: &[u8], declared: &'a str) -> &'a str {
     }
 }
 
-/// Takes line breaks, the alphabet for URLs and missing padding. Anything else that is no base64 gives nothing.
+/// Takes line breaks, the alphabet for URLs and missing padding. Anything else that is no base64
+/// gives nothing.
 fn from_base64(encoded: &[u8]) -> Vec<u8> {
     let digits = encoded.iter().filter_map(|byte| match *byte {
         b'\t' | b'\n' | b'\r' | b' ' | b'=' => None,

@@ -38,6 +38,7 @@ impl Reasoning {
                 message[name] = blocks.into();
             }
         }
+
         for name in TEXT_FIELDS {
             let joined: String = self.deltas.iter().map(|delta| text(&delta[name])).collect();
             if has_calls && !joined.is_empty() {
@@ -72,6 +73,7 @@ impl Reasoning {
             let Some(fields) = piece.as_object() else {
                 continue;
             };
+
             let is_continued = |last: &mut Value| {
                 let last = &*last;
                 let is_same = last["type"] == piece["type"] && last["index"] == piece["index"];
@@ -81,6 +83,7 @@ impl Reasoning {
                 blocks.push(piece.clone());
                 continue;
             };
+
             // Some servers repeat the whole text beside its signature.
             let is_repeat = is_signed(piece) && piece[field] == block[field];
             let joined = [
@@ -88,12 +91,15 @@ impl Reasoning {
                 if is_repeat { "" } else { text(&piece[field]) },
             ]
             .concat();
+
             for (key, value) in fields {
                 block[key.as_str()] = value.clone();
             }
+
             block[field] = joined.into();
             blocks.push(block);
         }
+
         // A stop may have come before the signature.
         blocks.retain(|block| block["type"] != "thinking" || is_signed(block));
         blocks
@@ -129,6 +135,7 @@ pub(super) fn provider_options(part: &Value) -> Option<Value> {
             !fields.is_empty()
         })
     });
+
     if options.is_empty() {
         None
     } else {

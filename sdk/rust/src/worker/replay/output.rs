@@ -13,6 +13,7 @@ impl Replay {
     pub fn write(&mut self, key: &str, part: Part) -> Result {
         self.failures.note_write(key);
         let scope = self.scope(key);
+
         // Only a step's record keeps output.
         let kept = (key != ROOT).then(|| part.clone());
         if scope.is_replaying {
@@ -29,10 +30,12 @@ impl Replay {
         } else {
             extend(&mut self.scope_mut(key).held, [part]);
         }
+
         Ok(())
     }
 
-    /// Whether a scope's output is sent as it is written, instead of being held because of parallel branches.
+    /// Whether a scope's output is sent as it is written, instead of being held because of parallel
+    /// branches.
     pub fn sends_at_once(&self, key: &str) -> bool {
         let mut path = self.scope(key).path.iter().map(|outer| self.scope(outer));
         self.writer == key || path.all(|outer| outer.open <= 1 && outer.held.is_empty())
@@ -48,11 +51,13 @@ impl Replay {
         );
     }
 
-    /// Gives a scope the output of its finished record. Returns whether the stream lacks it, so that it is to be committed.
+    /// Gives a scope the output of its finished record. Returns whether the stream lacks it, so
+    /// that it is to be committed.
     pub fn restore_output(&mut self, key: &str) -> Result<bool> {
         let Some(record) = self.records.get(key) else {
             return Ok(false);
         };
+
         let mut output = record.output.clone();
         let is_completed = record.status == Status::Completed;
         let final_parts = if record.attempt == 0 {
@@ -60,6 +65,7 @@ impl Replay {
         } else {
             record.state.final_parts
         };
+
         let lacking = output.split_off(if record.marks.is_some() {
             output.len()
         } else {
@@ -74,6 +80,7 @@ impl Replay {
             scope.held = lacking;
             return Ok(true);
         }
+
         scope.is_replaying = false;
         lacking
             .into_iter()
@@ -82,7 +89,8 @@ impl Replay {
         Ok(false)
     }
 
-    /// Taking a message ends no step, since a listener takes messages in the middle of other output.
+    /// Taking a message ends no step, since a listener takes messages in the middle of other
+    /// output.
     pub fn take_message(&mut self, scope: &str, key: &str, id: &str, text: &str) {
         let now = self.now();
         let at = self.contenders.finish(key, now);
@@ -114,16 +122,19 @@ impl Replay {
         self.scope(key).path.contains(&self.writer)
     }
 
-    /// Sends the held output, then the pending records with a `step` part. `written` are the scope's records.
+    /// Sends the held output, then the pending records with a `step` part. `written` are the
+    /// scope's records.
     pub fn commit(&mut self, key: &str, written: &[String]) -> u64 {
         let scope = self.scope(key);
         let is_silent =
             scope.final_parts.is_empty() && scope.unfinished.is_empty() && scope.held.is_empty();
         let is_step = matches!(scope.identity.kind, Kind::Step | Kind::Branch | Kind::Race);
         if self.has_failed && is_silent && is_step {
-            // The try may be about to fail, and the next must be able to take the failed step's output back.
+            // The try may be about to fail, and the next must be able to take the failed step's
+            // output back.
             return self.save();
         }
+
         let path = scope.path.clone();
         for outer in &path {
             let scope = self.operations.get_mut(outer).unwrap_or(&mut self.root);
@@ -138,17 +149,21 @@ impl Replay {
                     .chain(take(&mut scope.held)),
             );
         }
+
         for (outer, inner) in path.iter().zip(&path[1..]) {
             if !self.scope(outer).is_replaying {
                 self.records.marks.insert(outer.clone(), inner.clone());
             }
         }
+
         for key in take(&mut self.unfinished_records) {
             self.records.set_marks(&key, &[]);
         }
+
         for key in written {
             self.records.set_marks(key, &path[..path.len() - 1]);
         }
+
         self.has_failed = false;
         self.writer = ROOT.into();
         self.send(true)

@@ -27,6 +27,7 @@ impl Replay {
             identity.recognition,
             Recognition::Step | Recognition::Arguments | Recognition::Effect
         ) && namesakes.is_some_and(|all| all.is_unordered);
+
         let state = RecordState {
             unordered,
             failures: scope.failures,
@@ -34,6 +35,7 @@ impl Replay {
             idempotency_key: scope.idempotency_key.clone(),
             ..RecordState::default()
         };
+
         let own = (
             identity.kind,
             identity.label.clone(),
@@ -49,11 +51,13 @@ impl Replay {
         record
     }
 
-    /// Any record directly inside a scope. The steps around it are recorded too, so that a replay recognises them.
+    /// Any record directly inside a scope. The steps around it are recorded too, so that a replay
+    /// recognises them.
     pub fn put(&mut self, parent: &str, key: &str) -> &mut Record {
         if parent != ROOT && self.is_open(parent) && !self.scope(parent).is_recorded {
             self.record(parent, Status::Running);
         }
+
         let is_new = self.records.get(key).is_none();
         let began = self.records.last_order;
         let now = self.now();
@@ -63,11 +67,13 @@ impl Replay {
             record.started_ms = now;
             record.began = began;
         }
+
         record.attempt = self.attempt;
         record
     }
 
-    /// Gives a record, and the scope that has written it, the next place among the operations that have ended.
+    /// Gives a record, and the scope that has written it, the next place among the operations that
+    /// have ended.
     pub fn end(&mut self, scope: &str, key: &str) {
         self.records.last_order += 1;
         let order = Some(self.records.last_order);
@@ -91,6 +97,7 @@ impl Replay {
                 .chain(&scope.held)
                 .cloned(),
         );
+
         let at = self.contenders.finish(key, self.now());
         let record = self.record(key, Status::Completed);
         record.state.at = at;
@@ -104,6 +111,7 @@ impl Replay {
             // A race always replays its winner, which has the output.
             record.output = parts;
         }
+
         self.end(key, key);
     }
 
@@ -116,14 +124,17 @@ impl Replay {
             record.state.thrown = json!(error).to_string();
             record.state.exhausted = is_exhausted;
         });
+
         let scope = self.operations.get(key).unwrap_or(&self.root);
         let record = self.records.change(key);
         if !record.output.is_empty() {
             // Not joined, so that a replay can write what is not final.
             record.output = [&scope.final_parts[..], &scope.unfinished].concat();
         }
+
         record.state.final_parts = scope.final_parts.len();
-        // The beginning of the wait for an event has made output final, which only its marks tell a replay.
+        // The beginning of the wait for an event has made output final, which only its marks tell a
+        // replay.
         let kept = record
             .marks
             .take()
@@ -135,6 +146,7 @@ impl Replay {
         } else {
             self.unfinished_records.insert(key.to_owned());
         }
+
         self.note_failure(key, error);
     }
 
@@ -166,7 +178,8 @@ impl Replay {
         self.save_all();
     }
 
-    /// Withdraws all that is open inside a record. The server then ends those questions and children.
+    /// Withdraws all that is open inside a record. The server then ends those questions and
+    /// children.
     pub fn withdraw_inside(&mut self, key: &str) {
         let open: Vec<_> = self
             .records
@@ -174,6 +187,7 @@ impl Replay {
             .filter(|record| record.status.is_open())
             .map(|record| record.key.clone())
             .collect();
+
         let now = self.now();
         for key in open {
             let record = self.records.change(&key);

@@ -59,6 +59,7 @@ fn check_stored(server: &Server, expected: &Value) {
             .filter(|record| record["key"] != ROOT)
     };
     assert_eq!(stored().count(), expected.len());
+
     for record in stored() {
         for (name, value) in expected[text(&record["key"])].as_object().unwrap() {
             assert_eq!(record[name], *value, "{name} of {record}");
@@ -114,6 +115,7 @@ fn act(server: &mut Server, replay: &mut Replay, action: &Value) -> Result {
         }
         _ => check(server, replay, action),
     }
+
     Ok(())
 }
 

@@ -77,6 +77,7 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
             });
             runs.collect()
         });
+
         let rounds: Vec<Vec<Run>> = rounds.collect();
         let what = format!("{count} nodes, fan-out to {READERS} on b, {window} in flight");
         let names: Vec<String> = loads

@@ -1,4 +1,5 @@
-//! What a message costs all nodes together when one of them has a reader, and more and more others have none.
+//! What a message costs all nodes together when one of them has a reader, and more and more others
+//! have none.
 
 use std::time::Duration;
 
@@ -57,6 +58,7 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
     for stage in &mut stages {
         stage.rest(scale.time / 2);
     }
+
     for _ in 0..ROUNDS {
         for Stage {
             nodes,
@@ -71,6 +73,7 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
             runs[1].push(publications.run(nodes, scale.round()));
         }
     }
+
     let mut rows = Vec::new();
     for (kind, what) in ["chunks", "publications"].into_iter().enumerate() {
         let cpu = |run: &Run| run.cpu.iter().sum::<f64>() / run.deliveries as f64;
@@ -81,6 +84,7 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
                 cpu(&stages[at].runs[kind][round]) / cpu(&stages[0].runs[kind][round])
             };
             order.sort_by(|a, b| ratio(*a).total_cmp(&ratio(*b)));
+
             let round = order[ROUNDS / 2];
             let run = &stages[at].runs[kind][round];
             let two = &stages[0].runs[kind][round];
@@ -90,6 +94,7 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
             } else {
                 0.0
             };
+
             rows.push(Measured {
                 name: format!(
                     "{} nodes of which one wants it, {AT_ONCE} {what} at once",
@@ -113,5 +118,6 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
             });
         }
     }
+
     rows
 }

@@ -1,5 +1,5 @@
-//! What it costs that clients are on several nodes: each load once with all of them on one node, and once across, on the same
-//! nodes and in rounds.
+//! What it costs that clients are on several nodes: each load once with all of them on one node,
+//! and once across, on the same nodes and in rounds.
 //!
 //! # Layout
 //! * this file: how a load is measured
@@ -54,6 +54,7 @@ fn run(nodes: &Nodes, each: u64, load: impl FnOnce() -> Sample) -> Run {
         .zip(cpu)
         .map(|(now, before)| now - before)
         .collect();
+
     let own = own_cpu() - own;
     let bytes = nodes.bytes_between() - bytes;
     let deliveries = sample.deliveries;
@@ -86,8 +87,9 @@ impl Run {
     }
 }
 
-/// Rows of loads that were measured in rounds, the first being the one the others are compared with: the median run of
-/// it, and of each other the one with the median ratio to the first of its round.
+/// Rows of loads that were measured in rounds, the first being the one the others are compared
+/// with: the median run of it, and of each other the one with the median ratio to the first of its
+/// round.
 fn rows(names: &[String], mut rounds: Vec<Vec<Run>>) -> Vec<Measured> {
     let middle = rounds.len() / 2;
     let mut rows = Vec::new();
@@ -113,6 +115,7 @@ fn rows(names: &[String], mut rounds: Vec<Vec<Run>>) -> Vec<Measured> {
             note: format!("CPU s/million by node: {}", run.cpu_by_node()),
             ..Measured::default()
         };
+
         if at > 0 {
             let added = median(rounds.iter().map(|round| p50(&round[at]) - p50(&round[0])));
             let _always = write!(
@@ -121,7 +124,9 @@ fn rows(names: &[String], mut rounds: Vec<Vec<Run>>) -> Vec<Measured> {
                 run.bytes_each
             );
         }
+
         rows.push(row);
     }
+
     rows
 }

@@ -1,4 +1,5 @@
-//! How soon one node knows of the agents of others: when they come, when they leave, and when their node goes.
+//! How soon one node knows of the agents of others: when they come, when they leave, and when their
+//! node goes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -45,6 +46,7 @@ impl Watchers {
                 .join_frame(),
             );
         }
+
         Self(fleet)
     }
 
@@ -57,6 +59,7 @@ impl Watchers {
                     took[at] = Some(since.elapsed());
                 }
             }
+
             self.0.take(Duration::from_millis(1), |_, _, _| {});
             let known: Vec<usize> = self.0.counters().map(|roster| roster.known).collect();
             assert!(
@@ -64,6 +67,7 @@ impl Watchers {
                 "they know of {known:?}, not of {present}"
             );
         }
+
         took.into_iter().flatten().collect()
     }
 }
@@ -77,7 +81,8 @@ fn entry<'a>(agent: &'a Agent, topic: &'a str) -> Entry<'a> {
     }
 }
 
-/// Three nodes: agents come to the first, of whom some leave; then the third goes, by its own word, and the first, by none.
+/// Three nodes: agents come to the first, of whom some leave; then the third goes, by its own word,
+/// and the first, by none.
 pub fn presence(_: &Scale) -> Vec<Measured> {
     // As soon as its sockets are closed a node that is told to end does.
     let mut nodes = Nodes::start(3, &Carried::Directly, &["drain.timeout_ms=100"]);

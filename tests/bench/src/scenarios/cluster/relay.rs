@@ -1,4 +1,5 @@
-//! One message at a time from one node to another, over links and by Redis: how long it takes, and how many bytes.
+//! One message at a time from one node to another, over links and by Redis: how long it takes, and
+//! how many bytes.
 
 use std::time::{Duration, Instant};
 
@@ -32,13 +33,16 @@ pub fn by_redis(scale: &Scale) -> Vec<Measured> {
             ..Measured::default()
         }]
     };
+
     if !redis::Server::is_installed() {
         return without("redis-server is not installed");
     }
+
     let redis = redis::Server::start();
     let Some(nodes) = Nodes::start_if_it_can(2, &Carried::By(&redis), SETTINGS) else {
         return without("the nodes do not start with it");
     };
+
     let cpu = || cpu_of(redis.pid());
     let before = cpu();
     let mut rows = alone(scale, nodes, "relay by Redis");
@@ -48,6 +52,7 @@ pub fn by_redis(scale: &Scale) -> Vec<Measured> {
             cpu() - before
         ));
     }
+
     rows
 }
 
@@ -73,6 +78,7 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
             rounds,
         ));
     }
+
     // Each with a topic of its own.
     let providers = nodes.nodes[0].agents(2);
     let mut sides: Vec<Publications> = providers
@@ -80,6 +86,7 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
         .enumerate()
         .map(|(reader, provider)| Publications::new(&nodes, &client, provider, reader, 1))
         .collect();
+
     let rounds = (0..ROUNDS).map(|_| {
         sides
             .iter_mut()
@@ -112,6 +119,7 @@ impl Chunks {
             0,
             &Entry::agent(&client.key, &topic),
         );
+
         let emitter = door::join(
             nodes.nodes[0].address(),
             1,
@@ -136,6 +144,7 @@ impl Chunks {
                     fleet.send(1, &chunk_frame(n, &provider.id, task, CONTENT));
                 },
             );
+
             // What counts is what the reader gets.
             Sample {
                 deliveries: sample.deliveries / 2,
@@ -179,6 +188,7 @@ impl Publications {
             writers,
             &Entry::agent(&provider.key, &topic),
         );
+
         let writing = (0..writers)
             .map(|at| {
                 (
@@ -196,8 +206,8 @@ impl Publications {
         }
     }
 
-    /// Writes, one message at a time on each connection. Latencies are those of the reader when there is one connection,
-    /// else those of the answers.
+    /// Writes, one message at a time on each connection. Latencies are those of the reader when
+    /// there is one connection, else those of the answers.
     pub fn run(&mut self, nodes: &Nodes, time: Duration) -> Run {
         run(nodes, 1, || self.load(time))
     }
@@ -216,6 +226,7 @@ impl Publications {
         let mut sent = 0;
         let mut answered = 0;
         let mut read = 0;
+
         while begun.elapsed() < time || answered < sent || read < sent {
             // One alone begins when the one before has arrived everywhere.
             let may_send = begun.elapsed() < time && (heads.len() > 1 || read == sent);
@@ -227,6 +238,7 @@ impl Publications {
                 sent_at[at] = Instant::now();
                 sent += 1;
             }
+
             fleet.take(Duration::from_secs(1), |at, messages, now| {
                 if at == reader {
                     read += messages;
@@ -238,11 +250,13 @@ impl Publications {
                     latencies.note(now.duration_since(sent_at[at % sent_at.len()]), messages);
                 }
             });
+
             assert!(
                 begun.elapsed() < time * 10,
                 "of {sent} messages {answered} answered, {read} read"
             );
         }
+
         Sample {
             deliveries: read,
             took: begun.elapsed(),

@@ -1,4 +1,5 @@
-//! Many streams with one reader each: emitted on one node, read on another and owned by any, beside all on one node.
+//! Many streams with one reader each: emitted on one node, read on another and owned by any, beside
+//! all on one node.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -83,6 +84,7 @@ impl Streams {
                 .map(|(n, task)| (n % PROVIDERS, task))
                 .collect()
         };
+
         let own = std::iter::repeat_with(make)
             .flatten()
             .filter(|(_, task)| nodes.owner(task) == 0);
@@ -103,6 +105,7 @@ impl Streams {
                     .map(|stream| (stream, Ordered::reader())),
             );
         }
+
         for (number, provider) in providers.iter().enumerate() {
             let topic = format!("agent:{}", provider.id);
             let stream = door::join(
@@ -112,6 +115,7 @@ impl Streams {
             );
             connections.push((stream, Ordered::emitter()));
         }
+
         let mut fleet = Fleet::with(connections);
         fleet.settle(Duration::from_millis(300));
         (
@@ -128,6 +132,7 @@ impl Streams {
     fn flood(&mut self, load: usize, time: Duration) -> Sample {
         let tasks = &self.loads[load];
         let providers = &self.providers;
+
         // One to the reader, one to the producer; what counts is what readers get.
         let sample = drive_noting(
             &mut self.fleet,
@@ -139,13 +144,15 @@ impl Streams {
                 emit(fleet, providers, tasks, n);
             },
         );
+
         Sample {
             deliveries: sample.deliveries / 2,
             ..sample
         }
     }
 
-    /// Emits at a steady rate, whatever has been answered, and then waits for every chunk and acknowledgement.
+    /// Emits at a steady rate, whatever has been answered, and then waits for every chunk and
+    /// acknowledgement.
     fn pace(&mut self, load: usize, per_second: f64, time: Duration) -> Sample {
         let begun = Instant::now();
         let first = self.fleet.frames;
@@ -159,6 +166,7 @@ impl Streams {
                 sent_at[stream].push_back(Instant::now());
                 sent += 1;
             }
+
             self.fleet
                 .take(Duration::from_millis(1), |at, frames, now| {
                     if at < FIRST_EMITTER {
@@ -167,11 +175,13 @@ impl Streams {
                         arrived.for_each(|sent| latencies.note(now.duration_since(sent), 1));
                     }
                 });
+
             assert!(
                 begun.elapsed() < time * 10,
                 "chunks or acknowledgements are missing"
             );
         }
+
         Sample {
             deliveries: all,
             took: begun.elapsed(),

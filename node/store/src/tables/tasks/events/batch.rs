@@ -1,4 +1,5 @@
-//! What a batch reads and writes of events. It reads them after it has locked their tasks, and so misses none.
+//! What a batch reads and writes of events. It reads them after it has locked their tasks, and so
+//! misses none.
 
 use std::collections::HashMap;
 
@@ -13,7 +14,8 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::tasks::retries;
 
-/// The inboxes of the tasks that the batch brings an event to, or parks for one. Any other batch costs no statement.
+/// The inboxes of the tasks that the batch brings an event to, or parks for one. Any other batch
+/// costs no statement.
 pub async fn read(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -31,29 +33,35 @@ pub async fn read(
             inboxes.entry(*task).or_default().by_name.extend(newest);
         }
     }
+
     if recipients.is_empty() {
         return Ok(inboxes);
     }
+
     let asked = [Value::ids(recipients.iter().copied()), Value::Ids(keys)];
     let last = "SELECT id, coalesce((SELECT max(number) FROM task_events WHERE task = tasks.id), 0) FROM tasks WHERE id = ANY(?1)";
     let last: Vec<(TaskId, u32)> = sql
         .many(last, &asked[..1], |row| Ok((row.take()?, row.take()?)))
         .await?;
+
     for (task, last) in last {
         inboxes.entry(task).or_default().last = last;
     }
+
     let known = "SELECT task, key, number FROM task_events WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let known: Vec<(TaskId, EventKey, u32)> = sql.many(known, &asked, read).await?;
     for (task, key, number) in known {
         inboxes.entry(task).or_default().by_key.insert(key, number);
     }
+
     for job in jobs {
         if job.work.status().is_final() && recipients.contains(&job.id) {
             let retry = retries::current(sql, job.id).await?;
             inboxes.entry(job.id).or_default().retry = retry;
         }
     }
+
     Ok(inboxes)
 }
 
@@ -93,6 +101,7 @@ pub async fn write(sql: &Sql<'_>, deliveries: &[Delivery], now: Timestamp) -> Re
             ]));
         }
     }
+
     let insert = "INSERT INTO task_events (task, number, name, key, at, headers, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     sql.defer_each(insert, &rows).await
 }

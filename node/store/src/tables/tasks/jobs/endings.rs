@@ -1,4 +1,5 @@
-//! Passes a task's end on to the rules that count it, to the message that it has handled, and to the negotiations and votes that it has waited for.
+//! Passes a task's end on to the rules that count it, to the message that it has handled, and to
+//! the negotiations and votes that it has waited for.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;
@@ -17,18 +18,21 @@ pub fn write(jobs: &[Job], now: Timestamp, writes: &mut Writes<'_>) {
         "UPDATE deal_waits SET due_at = ?2, revision = revision + 1 WHERE task IN (?1)",
         ended().map(|task| Vec::from(values![task.id, now])),
     );
+
     writes.add(
         "DELETE FROM rule_open_tasks WHERE task IN (?1)",
         ended()
             .filter(|task| counting_owner(task).is_some())
             .map(|task| Vec::from(values![task.id])),
     );
+
     writes.add(
         "DELETE FROM handled_messages WHERE task IN (?1)",
         ended()
             .filter(|task| task.trigger().is_some())
             .map(|task| Vec::from(values![task.id])),
     );
+
     writes.add(
         "UPDATE messages SET status = ?2, lost = nullif(?2, 'acknowledged'), reason = ?3, acknowledged_at = ?4 WHERE id IN (?1)",
         ended().filter_map(handling::verdict).map(|(id, verdict)| {

@@ -44,6 +44,7 @@ fn updated(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) -> Vec<V
         Phase::Limited(_) => "limited",
         Phase::InReview(_) | Phase::Ended(_) => "in_review",
     };
+
     let holder = match job.work.held().map(|claim| claim.hold) {
         Some(Hold::Socket(holder)) => Some(holder),
         _ => None,
@@ -52,6 +53,7 @@ fn updated(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) -> Vec<V
         .record()
         .map(|record| record.available_at)
         .unwrap_or_default();
+
     let state = Json::of(&job.work);
     let version = job.record().and_then(|record| record.version());
     Vec::from(values![
@@ -79,7 +81,8 @@ fn inserted(job: &Job, position: Option<i64>, owner: [u8; 16]) -> Vec<Value<'_>>
     row
 }
 
-/// Adds the writes that bring the jobs' entries up to date. `positions` has those of the newly queued.
+/// Adds the writes that bring the jobs' entries up to date. `positions` has those of the newly
+/// queued.
 pub fn write<'a>(
     jobs: &'a [Job],
     positions: &HashMap<TaskId, i64>,
@@ -108,6 +111,7 @@ pub fn write<'a>(
             }
         }
     }
+
     writes.add(INSERT, new);
     writes.add(UPDATE, changed);
     writes.add("DELETE FROM work WHERE id IN (?1)", ended);

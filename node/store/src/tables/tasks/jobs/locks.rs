@@ -1,6 +1,6 @@
-//! Locks and reads jobs. Those asked for by id are waited for, in this order: conversations, streams, the roots of their
-//! trees, task, entry. Whoever holds a conversation or a root may then lock its other tasks in any order. Those that are
-//! looked for are skipped if they are locked.
+//! Locks and reads jobs. Those asked for by id are waited for, in this order: conversations,
+//! streams, the roots of their trees, task, entry. Whoever holds a conversation or a root may then
+//! lock its other tasks in any order. Those that are looked for are skipped if they are locked.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
@@ -21,8 +21,9 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 use crate::tables::tasks::columns::{BRIEF, WITHOUT_INPUT, brief_if, read_task};
 use crate::tables::tasks::damaged;
 
-/// Selects the tasks that the providers `?1` work on. Under `Plans::ByKey`, ordering by provider rules out the index of
-/// all open tasks, which the planner prefers whenever its statistics show none.
+/// Selects the tasks that the providers `?1` work on. Under `Plans::ByKey`, ordering by provider
+/// rules out the index of all open tasks, which the planner prefers whenever its statistics show
+/// none.
 pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
     WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
 
@@ -89,7 +90,8 @@ impl EntryRow {
     }
 }
 
-/// Selects the tasks `?1`, the inputs of those in `?2`, and where their streams end unless they are attached to a journal.
+/// Selects the tasks `?1`, the inputs of those in `?2`, and where their streams end unless they are
+/// attached to a journal.
 static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT {}, {INPUT_BYTES}, (SELECT CASE WHEN journal IS NULL THEN last_seq END FROM streams WHERE task = tasks.id FOR NO KEY UPDATE)
@@ -98,7 +100,8 @@ static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// A condition that always holds. It takes the locks that precede those of the tasks `?1`, and the conversations `?3`.
+/// A condition that always holds. It takes the locks that precede those of the tasks `?1`, and the
+/// conversations `?3`.
 const EARLIER_LOCKS: &str = "0 <= (SELECT count(*) FROM (SELECT FROM conversations
         WHERE id = ANY(?3::uuid[] || ARRAY(SELECT conversation FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR UPDATE) c)
     + (SELECT count(*) FROM (SELECT FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE) s)
@@ -111,6 +114,7 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
     if events.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut missing: HashSet<TaskId> = events.iter().map(|(id, _)| *id).collect();
     let with_input = Value::ids(
         events
@@ -132,6 +136,7 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
             )
         }
     };
+
     let lock = format!("SELECT t.*, {} FROM {tables}", entries::COLUMNS);
     let read = |row: &mut Row<'_>| {
         let task = TaskRow::read(row)?;
@@ -144,6 +149,7 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
             entries::read(row, id)?,
         ))
     };
+
     let mut jobs = Vec::new();
     let mut without_entry = HashMap::new();
     for (row, entry) in sql.many(&lock, &values, read).await? {
@@ -154,8 +160,10 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
             without_entry.insert(row.task.id, row);
         }
     }
+
     if !missing.is_empty() {
-        // Messages have no task, and a statement does not see an entry that was added while it waited for a lock.
+        // Messages have no task, and a statement does not see an entry that was added while it
+        // waited for a lock.
         let rows = EntryRow::find(
             sql,
             "id = ANY(?1) ORDER BY id FOR UPDATE",
@@ -167,6 +175,7 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
                 .filter_map(|row| row.into_job(&mut without_entry)),
         );
     }
+
     jobs.extend(without_entry.into_values().map(|row| row.into_job(None)));
     Ok(jobs)
 }
@@ -184,6 +193,7 @@ pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Fail
         .into_iter()
         .map(|row| (row.task.id, row))
         .collect();
+
     let rows = EntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &ids).await?;
     Ok(rows
         .into_iter()
@@ -252,6 +262,7 @@ async fn tasks_of(
     if rows.iter().all(|row| row.message.is_some()) {
         return Ok(HashMap::new());
     }
+
     let lock = format!(
         "SELECT {columns}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) FOR NO KEY UPDATE SKIP LOCKED"
     );
@@ -265,12 +276,13 @@ async fn tasks_of(
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
-/// The rest of a query for the direct tasks that a provider's pool may claim, oldest first. A handoff has to be
-/// accepted first.
+/// The rest of a query for the direct tasks that a provider's pool may claim, oldest first. A
+/// handoff has to be accepted first.
 pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
-        // With a plain `=` the planner drops the order by provider, which is there for the reason given at `IN_PROGRESS`.
+        // With a plain `=` the planner drops the order by provider, which is there for the reason
+        // given at `IN_PROGRESS`.
         Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
     };
     format!(
@@ -291,6 +303,7 @@ pub async fn claimable_direct(
         *BRIEF,
         claimable_direct_of(sql, "?1::uuid")
     );
+
     let read = |row: &mut Row<'_>| {
         let job = TaskRow::read(row)?.into_job(None);
         Ok(Job {
@@ -344,6 +357,7 @@ pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure>
     if ids.is_empty() {
         return Ok(());
     }
+
     let query = "SELECT id, input FROM tasks WHERE id = ANY(?1)";
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
@@ -351,6 +365,7 @@ pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure>
     };
     let inputs = sql.many(query, &[Value::ids(ids)], read).await?;
     let mut inputs: HashMap<TaskId, Json> = inputs.into_iter().collect();
+
     for job in jobs {
         if let Subject::Task(task) = &mut job.subject
             && let Some(input) = inputs.remove(&job.id)
@@ -359,5 +374,6 @@ pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure>
             task.input_omitted = false;
         }
     }
+
     Ok(())
 }

@@ -20,6 +20,7 @@ async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets,
     if ids.is_empty() {
         return Ok(budgets);
     }
+
     let query = format!(
         "SELECT task, family, owner, amount FROM paid_budgets
          WHERE family = ANY(ARRAY(SELECT family FROM paid_budgets WHERE task = ANY(?1))) ORDER BY family, task {lock}"
@@ -34,6 +35,7 @@ async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets,
             row.take()?,
         ))
     };
+
     for (task, payer, amount) in sql.many(&query, &[Value::ids(ids)], decode).await? {
         budgets.payers.insert(task, payer);
         budgets.sums.insert(payer.family, amount);
@@ -54,10 +56,12 @@ async fn add(
         if id != task.id {
             ancestors.push(id);
         } else if family != task.id {
-            // The first task of a family was checked with its request, and must not fail a shared batch.
+            // The first task of a family was checked with its request, and must not fail a shared
+            // batch.
             payers.push(task.without_input());
         }
     }
+
     if !ancestors.is_empty() {
         let query = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
         payers.extend(
@@ -65,6 +69,7 @@ async fn add(
                 .await?,
         );
     }
+
     Ok(budgets.first_exceeded(payers))
 }
 
@@ -72,7 +77,8 @@ pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Fai
     let Some(payer) = add(sql, &mut read(sql, &[task], "").await?, task).await? else {
         return Ok(None);
     };
-    // The sums must be newer than the payer, or the task would go on waiting for a refund that came between the two reads.
+    // The sums must be newer than the payer, or the task would go on waiting for a refund that came
+    // between the two reads.
     let mut budgets = read(sql, &[task], "").await?;
     budgets.add(task);
     Ok(budgets.first_exceeded(vec![payer]))
@@ -89,6 +95,7 @@ pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Res
                 .await?
                 .into());
         }
+
         new.extend(
             budgets
                 .payers
@@ -96,11 +103,13 @@ pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Res
                 .map(|payer| Vec::from(values![task.id, payer.family, payer.owner])),
         );
     }
+
     sql.defer_each(
         "INSERT INTO paid_budgets (task, family, owner, amount) VALUES (?1, ?2, ?3, 0)",
         &new,
     )
     .await?;
+
     // This also reaches the row of a retry that was added while `read` waited for its locks.
     let sums: Vec<_> = budgets
         .sums

@@ -14,7 +14,8 @@ use muster_protocol::tasks::record::terms::{Lane, Priority};
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// How many of a client's lower-priority tasks are moved back for a new one. Any others alternate with urgent ones.
+/// How many of a client's lower-priority tasks are moved back for a new one. Any others alternate
+/// with urgent ones.
 const OVERTAKEN_MAX: usize = 32;
 
 static BY_KEY: LazyLock<String> = LazyLock::new(|| {
@@ -23,13 +24,14 @@ static BY_KEY: LazyLock<String> = LazyLock::new(|| {
         .join(", ")
 });
 
-/// Prepares a transaction that is no batch for [`take`]. A plan that was made for an empty queue would otherwise read all of a
-/// full one.
+/// Prepares a transaction that is no batch for [`take`]. A plan that was made for an empty queue
+/// would otherwise read all of a full one.
 pub async fn plan_by_key(sql: &Sql<'_>) -> Result<(), Failure> {
     sql.lock(&format!("SELECT {}", *BY_KEY), &[]).await
 }
 
-/// Like [`plan_by_key`], with a lock. Without that, a client's concurrent tasks would all get the same position.
+/// Like [`plan_by_key`], with a lock. Without that, a client's concurrent tasks would all get the
+/// same position.
 pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     static LOCK: LazyLock<String> =
         LazyLock::new(|| format!("SELECT pg_advisory_xact_lock(?1), {}", *BY_KEY));
@@ -70,6 +72,7 @@ async fn take_for_party(
     let Some(first) = jobs.first() else {
         return Ok(Vec::new());
     };
+
     let floor = floors.get(&first.entry_lane()).copied().unwrap_or(START.0);
     let mut positions = read(sql, first, floor).await?;
     let (retried, new): (Vec<&Job>, Vec<&Job>) = jobs
@@ -79,6 +82,7 @@ async fn take_for_party(
         .iter()
         .map(|job| (job.id, positions.front(now)))
         .collect();
+
     // Urgent ones first, because only stored jobs can be moved back.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
@@ -91,6 +95,7 @@ async fn take_for_party(
             overtake(sql, job, position, &mut positions, floor).await?;
         }
     }
+
     Ok(taken)
 }
 
@@ -136,8 +141,10 @@ async fn overtake(
                 moved.push(Vec::from(values![id, ahead]));
             }
         }
+
         sql.defer_each("UPDATE work SET turn = ?2 WHERE id IN (?1)", &moved)
             .await?;
     }
+
     Ok(())
 }

@@ -1,11 +1,13 @@
-//! Counts a task's price against its agreement, its budgets and its owner's usage, and takes all that back at a refund.
+//! Counts a task's price against its agreement, its budgets and its owner's usage, and takes all
+//! that back at a refund.
 //!
-//! This happens in the transaction that creates or ends the task, so every way of creating a task respects the limits. A
-//! child whose price does not fit is rejected and not stored. Its parent sleeps, as for any budget, and then tries again.
+//! This happens in the transaction that creates or ends the task, so every way of creating a task
+//! respects the limits. A child whose price does not fit is rejected and not stored. Its parent
+//! sleeps, as for any budget, and then tries again.
 //!
-//! An `up_to` amount is stored as the price, with `Charges` in the queue record. Use `Task::fixed_price` and
-//! `Task::refund`, which account for that. A hiring or handoff with a parent is stored by the batch that adds the child
-//! (`ChildOrigin`).
+//! An `up_to` amount is stored as the price, with `Charges` in the queue record. Use
+//! `Task::fixed_price` and `Task::refund`, which account for that. A hiring or handoff with a
+//! parent is stored by the batch that adds the child (`ChildOrigin`).
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -88,6 +90,7 @@ async fn use_agreements(sql: &Sql<'_>, created: &[&Task], ended: &[&Task]) -> Re
             );
         }
     }
+
     let unpaid = ended
         .iter()
         .filter(|task| task.status != TaskStatus::Completed);

@@ -17,6 +17,7 @@ pub async fn count(
     if strikes.is_empty() {
         return Ok(());
     }
+
     let lock = "SELECT 1 FROM work_strikes WHERE agent = ANY(?1) ORDER BY agent FOR UPDATE";
     sql.lock(lock, &[Value::ids(strikes.keys().copied())])
         .await?;
@@ -29,10 +30,11 @@ pub async fn count(
         &cleared,
     )
     .await?;
+
     for (agent, Strikes { added, .. }) in strikes {
         for _ in 0..*added {
-            // Claims lost during a ban predate it and do not count, so one crash with many slots is not penalised
-            // repeatedly.
+            // Claims lost during a ban predate it and do not count, so one crash with many slots is
+            // not penalised repeatedly.
             let count = "INSERT INTO work_strikes (agent, in_a_row, barred_until) VALUES (?1, 1, 0) ON CONFLICT (agent)
                 DO UPDATE SET in_a_row = work_strikes.in_a_row + 1 WHERE work_strikes.barred_until <= ?2 RETURNING in_a_row";
             let Some(in_a_row) = sql
@@ -41,6 +43,7 @@ pub async fn count(
             else {
                 break;
             };
+
             if let Some(until) = barred_until(in_a_row, now) {
                 sql.execute(
                     "UPDATE work_strikes SET barred_until = ?2 WHERE agent = ?1",
@@ -50,5 +53,6 @@ pub async fn count(
             }
         }
     }
+
     Ok(())
 }

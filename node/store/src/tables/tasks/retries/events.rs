@@ -1,4 +1,5 @@
-//! Hands the events of a chain to its new retry, and withholds those that the retry must not receive.
+//! Hands the events of a chain to its new retry, and withholds those that the retry must not
+//! receive.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
@@ -22,7 +23,8 @@ impl Handover {
         self.later.last().copied().unwrap_or(self.old)
     }
 
-    /// Returns the number of the last event if the events have moved. A fork gets a snapshot instead.
+    /// Returns the number of the last event if the events have moved. A fork gets a snapshot
+    /// instead.
     pub async fn give_events(&self, sql: &Sql<'_>) -> Result<Option<u32>, Failure> {
         let last = "SELECT max(number) FROM task_events WHERE task = ?1";
         let Some(last) = sql
@@ -31,7 +33,9 @@ impl Handover {
         else {
             return Ok(None);
         };
-        // An older node looks for a task's events only under that task, and does not know that some are withheld.
+
+        // An older node looks for a task's events only under that task, and does not know that some
+        // are withheld.
         let has_older_nodes = sql.dialect() == Dialect::Postgres
             && sql
                 .exists(
@@ -46,6 +50,7 @@ impl Handover {
             "INSERT INTO task_events (task, number, name, key, at, headers, body, withheld_from)
             SELECT ?2::uuid, number, name, key, at, headers, body, withheld_from FROM task_events WHERE task = ?1"
         };
+
         sql.execute(give, &values![self.holder(), self.new]).await?;
         self.withhold_events(sql).await?;
         if has_older_nodes {
@@ -63,6 +68,7 @@ impl Handover {
             &[self.new.into(), Value::ids(self.later.iter().copied())],
         )
         .await?;
+
         let mut events = event_outlines(sql, self.new).await?;
         let kept = record_outlines(sql, self.new).await?;
         let mut numbers =
@@ -77,6 +83,7 @@ impl Handover {
                 &kept,
             ));
         }
+
         let withhold =
             "UPDATE task_events SET withheld_from = ?1 WHERE task = ?1 AND number = ANY(?2)";
         sql.execute(

@@ -20,6 +20,7 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
         let Some(job) = jobs.get_mut(id).filter(|job| job.task().is_some()) else {
             continue;
         };
+
         // The provider that a task names may work on it, and park it, without a claim.
         let has_run = job.work.attempt > 0 || matches!(event, Event::Call(_, _, Act::Wait(_)));
         if !job.work.status().is_final() && has_run && job.work.may_end_attempt(event, batch.now) {
@@ -29,9 +30,11 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
             Box::pin(recall_answers(sql, job, &event.question_ids())).await?;
         }
     }
+
     if ending.is_empty() {
         return Ok(());
     }
+
     let count = "SELECT task, count(*) FILTER (WHERE status = 'completed' AND kind NOT IN ('sleep', 'handler')),
         max(CASE WHEN kind = 'handler' THEN 0 ELSE attempt END) FROM steps WHERE task = ANY(?1) GROUP BY task";
     let read = |row: &mut Row<'_>| Ok((row.take()?, (row.take()?, row.take()?)));
@@ -39,6 +42,7 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
         .many(count, &[Value::ids(ending.iter().copied())], read)
         .await?;
     let mut counts: HashMap<TaskId, (u32, u32)> = counts.into_iter().collect();
+
     // The task's first records may come with this very batch.
     for (id, event) in batch.events.iter().filter(|(id, _)| ending.contains(id)) {
         if let Event::Call(_, attempt, Act::Wait(wait)) = event
@@ -64,6 +68,7 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
                 .fold(*last_writer, u32::max);
         }
     }
+
     for (id, (completed, last_writer)) in counts {
         jobs.get_mut(&id)
             .into_iter()
@@ -76,6 +81,7 @@ async fn recall_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Result<()
     if ids.is_empty() {
         return Ok(());
     }
+
     let ids: HashMap<[u8; 16], &str> = ids.iter().map(|id| (hash_of(id), *id)).collect();
     let query = "SELECT question, fingerprint FROM answered_questions WHERE task = ?1 AND question = ANY(?2)";
     let asked = [job.id.into(), Value::ids(ids.keys().copied())];
@@ -103,6 +109,7 @@ pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(),
                 });
             }
         }
+
         if batch.may_store_answers {
             let older = job.take_older_answers().into_iter();
             answers
@@ -111,6 +118,7 @@ pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(),
                 }));
         }
     }
+
     steps::save(sql, &all_steps.iter().collect::<Vec<_>>()).await?;
     let store = "INSERT INTO answered_questions (task, question, fingerprint) VALUES (?1, ?2, ?3) ON CONFLICT (task, question) DO NOTHING";
     sql.defer_each(store, &answers).await

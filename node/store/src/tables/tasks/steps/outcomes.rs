@@ -1,5 +1,6 @@
-//! Adds to waiting records what they wait for. Both are read where they are kept anyway: a child's end in its row, and
-//! an answer among the server's parts. So neither is written twice, and those that an older node took are found too.
+//! Adds to waiting records what they wait for. Both are read where they are kept anyway: a child's
+//! end in its row, and an answer among the server's parts. So neither is written twice, and those
+//! that an older node took are found too.
 
 use std::collections::{HashMap, HashSet};
 
@@ -24,8 +25,9 @@ use crate::tables::tasks::{damaged, reads};
 /// A part may have megabytes.
 const PARTS_AT_ONCE: usize = 16;
 
-/// A worker may write any id into a record, so only the children of the task and of those that it continues count. As a
-/// function of the column, `parent` keeps the planner from reading all of them.
+/// A worker may write any id into a record, so only the children of the task and of those that it
+/// continues count. As a function of the column, `parent` keeps the planner from reading all of
+/// them.
 const ENDED_CHILDREN: &str =
     "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
     OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
@@ -70,6 +72,7 @@ pub async fn is_kept_child(sql: &Sql<'_>, child: TaskId, worker: AgentId) -> Res
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 
@@ -81,6 +84,7 @@ async fn ended_children(
     let Some(asked) = awaited_children(sql, task, records).await? else {
         return Ok(HashMap::new());
     };
+
     let is_small = format!("coalesce(octet_length(output), 0) <= {CHILD_OUTPUT_BYTES_MAX}");
     let query = format!(
         "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error, ended_at FROM {ENDED_CHILDREN}"
@@ -96,6 +100,7 @@ async fn ended_children(
             error: damaged::document(row.cell()?, id),
             completed_at: row.take()?,
         };
+
         // The parent must not take the substitute for the call's result.
         if outcome.output.as_ref().is_some_and(is_lost) {
             outcome.status = TaskStatus::Failed;
@@ -130,6 +135,7 @@ impl<'a> Answers<'a> {
             wanted.retain(|id| record.waits.is_answered(id));
             read_from = record.waits.parts + 1;
         }
+
         Ok(Self {
             task,
             wanted,
@@ -158,6 +164,7 @@ impl<'a> Answers<'a> {
                 row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?,
             ))
         };
+
         while self.wanted.contains(id) && self.read_from > 1 {
             let asked = values![self.task, self.read_from, PARTS_AT_ONCE];
             let parts: Vec<(u32, Option<Timestamp>, Json)> = sql.many(older, &asked, read).await?;
@@ -173,6 +180,7 @@ impl<'a> Answers<'a> {
                 }
             }
         }
+
         let lost = || {
             self.lost
                 .clone()
@@ -183,7 +191,8 @@ impl<'a> Answers<'a> {
     }
 }
 
-/// Writes into an ending task's waiting records the answers that its worker has not seen, so that a retry does not ask again.
+/// Writes into an ending task's waiting records the answers that its worker has not seen, so that a
+/// retry does not ask again.
 pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     let query = "SELECT number, question FROM steps WHERE task = ?1 AND status = 'waiting' AND question IS NOT NULL";
     let open: Vec<(u32, String)> = sql
@@ -196,6 +205,7 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
         .map(|(_, id)| id.as_str())
         .filter(|id| job.work.waits.is_answered(id))
         .collect();
+
     let mut answers = Answers {
         task: job.id,
         wanted,
@@ -203,12 +213,14 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
         read_from: job.work.waits.parts + 1,
         lost: None,
     };
+
     let has_value = |part: &Json| {
         part.parse::<HashMap<String, Json>>()
             .is_ok_and(|part| part.contains_key("value"))
     };
     let complete = "UPDATE steps SET status = 'completed', result = ?3, bytes = bytes + ?4, ended_at = ?5,
         end_order = (SELECT coalesce(max(end_order), 0) + 1 FROM steps WHERE task = ?1) WHERE task = ?1 AND number = ?2";
+
     for (number, id) in &open {
         if let Some((part, at)) = answers
             .find(sql, id)
@@ -222,6 +234,7 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
             .await?;
         }
     }
+
     Ok(())
 }
 
@@ -241,6 +254,7 @@ pub async fn add(
             next = Some(record.number);
             break;
         }
+
         let (outcome, answered_at) = match (record.status, &record.question, record.child) {
             (StepStatus::Waiting, Some(question), _) => answers.find(sql, question).await?.unzip(),
             (StepStatus::Waiting, None, Some(child)) => (children.remove(&child), None),
@@ -251,6 +265,7 @@ pub async fn add(
             .map_or(0, |outcome| outcome.as_bytes().len());
         outcomes.push((outcome, answered_at.flatten()));
     }
+
     let records = records
         .into_iter()
         .zip(outcomes)
@@ -259,6 +274,7 @@ pub async fn add(
             outcome,
             answered_at,
         });
+
     Ok(RecordPage {
         records: records.collect(),
         next,
@@ -282,6 +298,7 @@ pub async fn of_children(
                 },
             ))
         };
+
         ended.extend(
             sql.many(
                 &format!("SELECT id, status, ended_at FROM {ENDED_CHILDREN}"),
@@ -291,6 +308,7 @@ pub async fn of_children(
             .await?,
         );
     }
+
     let with_end = |record: StepRecord| {
         let end = record.child.and_then(|child| ended.get(&child).copied());
         (record, end)

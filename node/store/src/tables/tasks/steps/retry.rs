@@ -20,9 +20,11 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
         dropped,
         reopened,
     } = inheritance;
+
     let copy = format!(
         "INSERT INTO steps (task, attempt, {COPIED}) SELECT ?1::uuid, 0, {COPIED} FROM steps WHERE task = ?2 AND number <> ALL(?3)"
     );
+
     // The task was deleted meanwhile. Going on would run its steps again.
     if sql
         .execute(&copy, &[task.into(), (*from).into(), numbers(dropped)])
@@ -31,6 +33,7 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
     {
         return Err(StoreError::NotFound.into());
     }
+
     // A worker may write any id into a record, so another task's child is not continued.
     let reopen = "UPDATE steps SET status = 'pending', tries = 0, ended_at = NULL, end_order = NULL, output = NULL, result = NULL,
             former_child = CASE WHEN child IS NULL OR child = former_child THEN former_child

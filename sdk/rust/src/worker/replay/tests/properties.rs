@@ -43,6 +43,7 @@ fn make_body(random: &mut Random, count: &mut u32, depth: u32) -> Vec<Item> {
             body.push(Item::Write(format!("[{count}]")));
             continue;
         }
+
         let mut steps = Vec::new();
         for _ in 0..=random.below(3) {
             *count += 1;
@@ -54,8 +55,10 @@ fn make_body(random: &mut Random, count: &mut u32, depth: u32) -> Vec<Item> {
                 body: make_body(random, count, depth + 1),
             });
         }
+
         body.push(Item::Steps(steps));
     }
+
     body
 }
 
@@ -98,12 +101,14 @@ impl Attempt<'_> {
                 !self.replay.restore_output(&key).unwrap(),
                 "the stream lacks the output of {key}"
             );
+
             return Branch {
                 key,
                 commit: Some(0),
                 ..Branch::default()
             };
         }
+
         let is_stored = self
             .server
             .records
@@ -157,6 +162,7 @@ impl Attempt<'_> {
                 branch.commit = Some(self.replay.commit(key, std::slice::from_ref(key)));
             }
         }
+
         false
     }
 
@@ -166,6 +172,7 @@ impl Attempt<'_> {
             rest: body,
             ..Branch::default()
         };
+
         for _ in 0..TURNS_MAX {
             if may_be_cut && self.random.below(30) == 0 {
                 return false;
@@ -177,6 +184,7 @@ impl Attempt<'_> {
                 return true;
             }
         }
+
         panic!("the handler is stuck");
     }
 }
@@ -194,10 +202,12 @@ fn final_text(body: &[Item], random: &mut Random, cuts: u32, is_interleaved: boo
             break;
         }
     }
+
     server.text
 }
 
-/// Checks that the text has the body's writes in their order from `start` on, and returns where they end.
+/// Checks that the text has the body's writes in their order from `start` on, and returns where
+/// they end.
 fn check_order(text: &str, body: &[Item], start: usize) -> usize {
     body.iter().fold(start, |start, item| match item {
         Item::Write(own) => start + text[start..].find(own.as_str()).expect(own) + own.len(),

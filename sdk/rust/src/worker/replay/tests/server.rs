@@ -67,10 +67,12 @@ impl Server {
         if request["part"]["type"] == "step" {
             self.final_bytes = self.text.len();
         }
+
         for record in items(&request["records"]) {
             self.records
                 .insert(record["number"].as_u64().unwrap(), record.clone());
         }
+
         for line in items(&request["logs"]) {
             match self
                 .lines
@@ -81,6 +83,7 @@ impl Server {
                 None => self.lines.push((line.clone(), 1)),
             }
         }
+
         outbox.acknowledge();
         Some(request)
     }
