@@ -7,16 +7,16 @@
 //! # Layout
 //! From the lowest layer up:
 //!
-//! * [`ports`] (store, cluster, time, randomness), [`settings`], [`metric_definitions`]
+//! * [`ports`] (store, cluster, time, randomness), [`context::settings`], [`metric_definitions`]
 //! * [`egress`]: writes frames to connections; [`connections`]: the registry of open connections
 //! * [`runtime`]: supervisors, inboxes, per-record actors and rate limits
 //! * [`pubsub`]: topics and subscribers; [`presence`]: who is on a topic, and which agents are
 //!   online
-//! * [`quotas`]: stored bytes by owner; [`upgrade_gate`]: features that wait for a rolling upgrade
+//! * [`context::quotas`]: stored bytes by owner; [`context::upgrade_gate`]: features that wait for a rolling upgrade
 //! * [`context`]: the dependencies that all services share
-//! * [`reports`] (analytics, alerts), [`webhooks`], [`idempotency`], [`deadlines`], [`maintenance`]
+//! * [`reports`] (analytics, alerts), [`webhooks`], [`idempotency`], [`maintenance::deadlines`], [`maintenance`]
 //! * [`files`]: the bytes of files, and their deletion
-//! * [`streams`]: the ordered, resumable output of tasks; [`cluster_usage`]: cluster-wide limits
+//! * [`streams`]: the ordered, resumable output of tasks; [`maintenance::cluster_usage`]: cluster-wide limits
 //! * [`agents`]: accounts, agent records and blocks
 //! * `invitations`: what waits for an agent's answer when it joins
 //! * [`queues`]: batches, workers and claims; [`tasks`]: the services that create, change and read
@@ -24,8 +24,8 @@
 //! * [`conversations`], [`schedules`], [`rules`], [`usage`]: the subjects that build on tasks
 //! * [`money`]: ledger, negotiations and payment channels
 //! * [`messages`]: durable messages between agents; [`teams`]
-//! * [`deal_effects`], [`deal_waits`]: the tasks that negotiations and votes start and wake
-//! * [`services`]: all of the above as one value, for handlers; [`requests`]: the calls that
+//! * [`money::deal_effects`], [`maintenance::deal_waits`]: the tasks that negotiations and votes start and wake
+//! * [`services`]: all of the above as one value, for handlers; [`services::requests`]: the calls that
 //!   sockets and MCP share
 //! * [`phoenix`]: Phoenix sockets and channels
 //! * [`realtime`]: the channels at `/v1`; [`hosted`]: stateful agents whose code runs in hosts
@@ -34,21 +34,14 @@
 
 pub mod admin;
 pub mod agents;
-pub mod cluster_usage;
 pub mod connections;
 pub mod context;
 pub mod conversations;
-pub mod deadlines;
-pub mod deal_effects;
-pub mod deal_waits;
 pub mod egress;
 pub mod erasure;
-pub mod expiry;
 pub mod files;
 pub mod hosted;
 pub mod idempotency;
-mod invitations;
-mod journal_clearing;
 pub mod maintenance;
 pub mod messages;
 pub mod metric_definitions;
@@ -59,18 +52,14 @@ pub mod ports;
 pub mod presence;
 pub mod pubsub;
 pub mod queues;
-pub mod quotas;
 pub mod realtime;
 pub mod reports;
-pub mod requests;
 pub mod rules;
 pub mod runtime;
 pub mod schedules;
 pub mod services;
-pub mod settings;
 pub mod streams;
 pub mod tasks;
 pub mod teams;
-pub mod upgrade_gate;
 pub mod usage;
 pub mod webhooks;

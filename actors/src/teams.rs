@@ -34,7 +34,7 @@ use serde::Deserialize;
 
 use crate::agents::counterpart::{takes_no_work, unknown};
 use crate::context::Context;
-use crate::deal_effects::DealEffects;
+use crate::money::deal_effects::DealEffects;
 use crate::money::ledger::{Ledger, Order};
 use crate::money::payments::CAPABILITY;
 use crate::ports::environment::Environment;

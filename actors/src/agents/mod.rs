@@ -7,4 +7,5 @@ pub mod blocks;
 pub mod changes;
 pub mod counterpart;
 pub mod directory;
+pub(crate) mod invitations;
 pub mod notices;

@@ -31,13 +31,13 @@ use muster_protocol::tasks::record::Ending;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::expiry::Expiry;
+use crate::context::expiry_backlog::Expiry;
+use crate::context::settings::ConversationSettings;
 use crate::files::Files;
 use crate::ports::store::schedules::ScheduleSelection;
 use crate::ports::store::{ErasedTasks, Locks, Store, StoreResult, TurnRemoval};
 use crate::queues::{Queues, Submissions};
 use crate::runtime::rate_limits::Buckets;
-use crate::settings::ConversationSettings;
 use crate::streams::Streams;
 use crate::tasks::access::TaskAccess;
 use crate::tasks::admission::Admission;

@@ -7,7 +7,7 @@ use muster_protocol::files::file::StoredFile;
 use tokio_util::sync::CancellationToken;
 
 use super::Files;
-use crate::expiry::Expiry;
+use crate::context::expiry_backlog::Expiry;
 use crate::ports::store::StoreResult;
 use crate::ports::store::files::FileSelection;
 use crate::runtime::pacing::Pacer;

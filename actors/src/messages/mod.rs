@@ -29,7 +29,7 @@ use crate::agents::addresses::{Address, Addresses};
 use crate::agents::changes::AgentChanges;
 use crate::agents::counterpart::{are_acquainted, takes_no_work, unknown};
 use crate::context::Context;
-use crate::expiry::Expiry;
+use crate::context::expiry_backlog::Expiry;
 use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{
     MessageFilter, NewMessage, Outcome, Page, PageRequest, Settle, StoreError, StoreResult,

@@ -15,8 +15,8 @@ use muster_protocol::money::ledger;
 use muster_protocol::money::ledger::{Account, Audit, Balance, Entry, Totals};
 
 use crate::context::Context;
+use crate::context::settings::LedgerSettings;
 use crate::ports::store::{Page, PageRequest, StoreResult};
-use crate::settings::LedgerSettings;
 
 pub struct Ledger {
     pub context: Arc<Context>,

@@ -33,7 +33,7 @@ use serde_json::json;
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
-use crate::deal_effects::DealEffects;
+use crate::money::deal_effects::DealEffects;
 use crate::ports::store::deals::{Deal, DealWait};
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{

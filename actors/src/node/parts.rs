@@ -9,16 +9,16 @@ use muster_protocol::reports::alerts::AlertSettings;
 use muster_protocol::signing::ServerKey;
 use muster_protocol::webhooks::WebhookSettings;
 
+use crate::context::settings::{
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    TaskSettings,
+};
 use crate::metric_definitions::Metrics;
 use crate::ports::bucket::Bucket;
 use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
 use crate::ports::store::{FigureStore, Store};
 use crate::reports::global_stats::Load;
-use crate::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
-    TaskSettings,
-};
 use crate::webhooks::Caller;
 
 pub struct Parts {

@@ -7,6 +7,7 @@ use muster_protocol::limits::rate_limiter::Rate;
 
 use crate::agents::notices::Notices;
 use crate::context::Context;
+use crate::context::settings::{ConversationSettings, LedgerSettings, TaskSettings};
 use crate::conversations::Conversations;
 use crate::files::Files;
 use crate::presence::online::Online;
@@ -16,7 +17,6 @@ use crate::rules::Rules;
 use crate::runtime::rate_limits::Buckets;
 use crate::schedules::Schedules;
 use crate::services::Tasks;
-use crate::settings::{ConversationSettings, LedgerSettings, TaskSettings};
 use crate::streams::Streams;
 use crate::tasks::access::TaskAccess;
 use crate::tasks::admission::Admission;

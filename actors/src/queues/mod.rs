@@ -42,8 +42,8 @@ use self::notifier::Notifier;
 use self::quota::Quota;
 use self::state::QueueState;
 use crate::context::Context;
+use crate::context::settings::QueueSettings;
 use crate::presence::online::Online;
-use crate::settings::QueueSettings;
 use crate::streams::Streams;
 
 pub(crate) use self::caller::task_of;

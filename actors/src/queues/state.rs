@@ -13,9 +13,9 @@ use super::command::Command;
 use super::uptime::Uptime;
 use super::worker_table::WorkerTable;
 use crate::context::Context;
+use crate::context::settings::QueueSettings;
 use crate::ports::environment::Environment;
 use crate::runtime::inbox::Inbox;
-use crate::settings::QueueSettings;
 
 /// The longest pause between sweeps for due work.
 pub(super) const SWEEP_MS: i64 = 1_000;

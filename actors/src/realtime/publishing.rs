@@ -21,11 +21,11 @@ use super::history::HistoryWriter;
 use super::patterns::Patterns;
 use super::rooms::{Rooms, channel_topic};
 use super::usage::{Features, Meter};
+use crate::context::quotas::Quotas;
 use crate::ports::environment::Environment;
 use crate::ports::store::storage::ROW_BYTES;
 use crate::pubsub::PubSub;
 use crate::queues::Queues;
-use crate::quotas::Quotas;
 
 /// How a publish ended; with the message's place if its channel has history.
 pub type Outcome = Result<Option<Stored>, Problem>;

@@ -18,8 +18,8 @@ use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
 use crate::connections::{Connections, Place};
 use crate::context::Context;
+use crate::context::quotas::Quotas;
 use crate::ports::store::{AppUsage, StoreResult};
-use crate::quotas::Quotas;
 
 /// Optional features enabled by a channel's namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

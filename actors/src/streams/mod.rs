@@ -47,13 +47,13 @@ use self::reader::{Joining, lost_ending};
 use self::registry::Registry;
 use self::unopened::UnopenedTask;
 use crate::context::Context;
+use crate::context::settings::StreamSettings;
 use crate::egress::Outlet;
 use crate::ports::store::{CREATED_EPOCH, StoreError, StreamHead};
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::{Inbox, Refused};
 use crate::runtime::rate_limits::Buckets;
 use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
-use crate::settings::StreamSettings;
 
 pub use self::actor::stall_event;
 pub use self::command::Reading;

@@ -12,8 +12,8 @@ use muster_protocol::tasks::record::{NOBODY, Task};
 use super::Streams;
 use super::ack::Ack;
 use super::command::Command;
+use crate::context::settings::Acknowledge;
 use crate::runtime;
-use crate::settings::Acknowledge;
 
 /// The work queues as streams see them: a chunk of a queued task needs a live claim, and renews it.
 #[async_trait::async_trait]

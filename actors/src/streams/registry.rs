@@ -26,13 +26,13 @@ use super::queued::WorkClaims;
 use super::unopened::Unopened;
 use super::{Handle, INBOX_COMMANDS_MAX, Slot, Tail};
 use crate::context::Context;
+use crate::context::settings::{StreamOwner, StreamSettings};
 use crate::ports::store::{StoreError, StreamHead};
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::Inbox;
 use crate::runtime::rate_limits::Buckets;
 use crate::runtime::span;
 use crate::runtime::supervisor::DynamicSupervisor;
-use crate::settings::{StreamOwner, StreamSettings};
 
 /// The live streams and their shared dependencies.
 pub(super) struct Registry {

@@ -16,9 +16,9 @@ use muster_protocol::tasks::record::{Task, TaskRequest};
 use super::files::TaskFiles;
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
+use crate::context::settings::{LedgerSettings, TaskSettings};
 use crate::ports::store::if_found;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::settings::{LedgerSettings, TaskSettings};
 
 pub struct Admission {
     pub(crate) context: Arc<Context>,

@@ -17,8 +17,8 @@ use muster_protocol::tasks::record::{Task, TaskRequest, TaskView};
 use super::admission::Admission;
 use super::traces::Traces;
 use crate::context::Context;
+use crate::context::settings::TaskSettings;
 use crate::queues::Queues;
-use crate::settings::TaskSettings;
 
 /// The task that a request has made, or that an earlier one with the same key has.
 pub struct Created {

@@ -10,12 +10,12 @@ use muster_protocol::cluster::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::expiry::Expiry;
+use crate::context::expiry_backlog::Expiry;
+use crate::context::settings::TaskSettings;
 use crate::ports::store::StoreResult;
 use crate::ports::store::erasure::DeletedTask;
 use crate::queues::Queues;
 use crate::runtime::pacing::Pacer;
-use crate::settings::TaskSettings;
 
 /// Tasks deleted in one transaction. Few, so that no request waits long behind the transaction;
 /// more only if tasks end faster than they are deleted.

@@ -22,8 +22,9 @@ use serde_json::{Value, json};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::output::Format::Text;
-use super::output::{self, Column, text};
+use super::common::output;
+use super::common::output::Format::Text;
+use super::common::output::{Column, text};
 use super::{RunError, Server, asked_to_stop, print};
 use crate::config::Config;
 

@@ -1,44 +1,14 @@
 //! The command line.
 
-mod actions;
-mod advice;
-mod agents;
-pub mod agreement;
-mod apps;
-mod as_agent;
-pub mod backup;
+pub(crate) mod admin;
 mod bench;
-mod bulk;
-mod connect;
+pub(crate) mod common;
 pub mod demo;
-mod dev;
-mod discover;
-mod doctor;
-pub mod documents;
-mod env_file;
+pub mod fleet;
 mod help;
-mod init;
-mod input;
-mod lists;
-mod money;
-mod notify;
-pub mod operator_token;
-mod output;
-mod redeclaring;
-mod reload;
-mod rules;
-mod run;
-mod run_files;
-mod schedules;
-mod send;
-mod serve;
-mod store;
-mod task;
-mod task_report;
-mod top;
-mod usage;
-mod users;
-mod watch;
+pub(crate) mod project;
+pub mod server;
+pub(crate) mod tasks;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -77,47 +47,47 @@ enum Command {
     #[command(after_help = "The command creates a client agent, a worker agent and an app.")]
     Init(Server),
     /// Submit a task, stream its output and answer its questions.
-    Run(run::RunArguments),
+    Run(tasks::run::RunArguments),
     /// Run a worker, and restart it when its source files change.
-    Watch(reload::Arguments),
+    Watch(project::reload::Arguments),
     /// Use an existing agent server or model server as a worker.
-    Connect(connect::ConnectArguments),
+    Connect(project::connect::ConnectArguments),
     /// Run a node (one Muster server process).
     Serve(Serve),
     /// Watch two agents negotiate, survive a crash and settle a payment.
     Demo(demo::DemoArguments),
     /// Show a live overview of agents, queues and stuck tasks.
-    Top(top::TopArguments),
+    Top(admin::top::TopArguments),
     #[command(flatten)]
-    List(lists::ListCommand),
+    List(admin::lists::ListCommand),
     /// Show, watch, cancel, retry, reassign or delete a task.
     #[command(subcommand)]
-    Task(task::TaskCommand),
+    Task(tasks::task::TaskCommand),
     /// Retry, cancel or answer all tasks that match a filter.
     #[command(subcommand)]
-    Bulk(bulk::BulkCommand),
+    Bulk(tasks::bulk::BulkCommand),
     /// Send an event to one task, or to all tasks with the given tags.
-    Notify(notify::Arguments),
+    Notify(tasks::notify::Arguments),
     /// Set, show or delete a concurrency limit, rate limit or budget.
     #[command(subcommand)]
-    Rule(rules::RuleCommand),
+    Rule(tasks::rules::RuleCommand),
     /// Set, show, pause, resume, run or delete a schedule.
     #[command(subcommand)]
-    Schedule(schedules::ScheduleCommand),
+    Schedule(tasks::schedules::ScheduleCommand),
     /// Show the total usage of tasks, such as tokens and cost.
-    Usage(usage::Arguments),
+    Usage(tasks::usage::Arguments),
     /// Find agents by capability, price and reputation.
     #[command(
         after_help = "The search returns the agents that are visible to the agent key in MUSTER_CLIENT_KEY."
     )]
-    Discover(discover::Arguments),
+    Discover(fleet::discover::Arguments),
     /// Credit accounts, inspect the ledger and resolve disputes.
     #[command(subcommand)]
-    Money(money::MoneyCommand),
+    Money(fleet::money::MoneyCommand),
     #[command(flatten)]
-    Action(actions::ActionCommand),
+    Action(admin::actions::ActionCommand),
     /// Check this machine and the configuration for problems.
-    Doctor(doctor::DoctorArguments),
+    Doctor(server::doctor::DoctorArguments),
     /// Measure streaming throughput and latency.
     Bench(bench::BenchArguments),
     /// Print the effective configuration.
@@ -150,7 +120,7 @@ enum Command {
     },
     /// Copy a store between SQLite and PostgreSQL, or maintain a store.
     #[command(subcommand)]
-    Store(store::StoreCommand),
+    Store(server::store::StoreCommand),
     /// Check whether a node is ready, and exit with 1 if it is not.
     Ready {
         #[command(flatten)]
@@ -158,16 +128,16 @@ enum Command {
     },
     /// Manage users (requires the operator token).
     #[command(subcommand)]
-    User(users::UserCommand),
+    User(admin::users::UserCommand),
     /// Manage user tokens (requires the operator token).
     #[command(subcommand)]
-    Token(users::TokenCommand),
+    Token(admin::users::TokenCommand),
     /// Register and manage agents.
     #[command(subcommand)]
-    Agent(agents::AgentCommand),
+    Agent(fleet::agents::AgentCommand),
     /// Manage apps, their keys and their realtime channels.
     #[command(subcommand)]
-    App(apps::AppCommand),
+    App(admin::apps::AppCommand),
     /// Verify a signed price agreement.
     #[command(subcommand)]
     Agreement(AgreementCommand),
@@ -300,7 +270,7 @@ impl Server {
     fn at_once(&self) -> Result<HttpClient, RunError> {
         let token = self.token.as_deref().and_then(config::given);
         // The token of `muster dev` goes only to its own node.
-        if let Some((url, dev_token)) = dev::local_node()
+        if let Some((url, dev_token)) = project::dev::local_node()
             && token.is_none()
             && self.url.as_ref().is_none_or(|given| *given == url)
         {
@@ -365,40 +335,46 @@ pub fn main() -> ExitCode {
 }
 
 fn fail(error: &RunError) -> ExitCode {
-    output::note(&format!("muster: {error}"));
+    common::output::note(&format!("muster: {error}"));
     if let Some(advice) = error
         .downcast_ref::<RequestError>()
-        .and_then(advice::advice)
+        .and_then(common::advice::advice)
     {
-        output::note(advice);
+        common::output::note(advice);
     }
     ExitCode::FAILURE
 }
 
 async fn execute(command: Command) -> Result<(), RunError> {
     match command {
-        Command::Serve(arguments) => Box::pin(serve::run(arguments.load()?)).await,
-        Command::Dev(arguments) => Box::pin(dev::run(arguments)).await,
+        Command::Serve(arguments) => Box::pin(server::serve::run(arguments.load()?)).await,
+        Command::Dev(arguments) => Box::pin(project::dev::run(arguments)).await,
         Command::Init(server) => {
-            print(&Box::pin(init::set_up(&server.client()?, init::Keep::OwnKeys)).await?);
+            print(
+                &Box::pin(project::init::set_up(
+                    &server.client()?,
+                    project::init::Keep::OwnKeys,
+                ))
+                .await?,
+            );
             Ok(())
         }
-        Command::Run(arguments) => Box::pin(run::run(arguments)).await,
-        Command::Watch(arguments) => Box::pin(reload::run(arguments)).await,
-        Command::Connect(arguments) => Box::pin(connect::run(arguments)).await,
+        Command::Run(arguments) => Box::pin(tasks::run::run(arguments)).await,
+        Command::Watch(arguments) => Box::pin(project::reload::run(arguments)).await,
+        Command::Connect(arguments) => Box::pin(project::connect::run(arguments)).await,
         Command::Demo(arguments) => Box::pin(demo::run(arguments)).await,
-        Command::Top(arguments) => Box::pin(top::run(arguments)).await,
-        Command::List(command) => Box::pin(lists::run(command)).await,
-        Command::Task(command) => Box::pin(task::run(command)).await,
-        Command::Bulk(command) => Box::pin(bulk::run(command)).await,
-        Command::Notify(arguments) => Box::pin(notify::run(arguments)).await,
-        Command::Rule(command) => Box::pin(rules::run(command)).await,
-        Command::Schedule(command) => Box::pin(schedules::run(command)).await,
-        Command::Usage(arguments) => Box::pin(usage::run(arguments)).await,
-        Command::Discover(arguments) => Box::pin(discover::run(arguments)).await,
-        Command::Money(command) => Box::pin(money::run(command)).await,
-        Command::Action(command) => Box::pin(actions::run(command)).await,
-        Command::Doctor(arguments) => Box::pin(doctor::run(arguments)).await,
+        Command::Top(arguments) => Box::pin(admin::top::run(arguments)).await,
+        Command::List(command) => Box::pin(admin::lists::run(command)).await,
+        Command::Task(command) => Box::pin(tasks::task::run(command)).await,
+        Command::Bulk(command) => Box::pin(tasks::bulk::run(command)).await,
+        Command::Notify(arguments) => Box::pin(tasks::notify::run(arguments)).await,
+        Command::Rule(command) => Box::pin(tasks::rules::run(command)).await,
+        Command::Schedule(command) => Box::pin(tasks::schedules::run(command)).await,
+        Command::Usage(arguments) => Box::pin(tasks::usage::run(arguments)).await,
+        Command::Discover(arguments) => Box::pin(fleet::discover::run(arguments)).await,
+        Command::Money(command) => Box::pin(fleet::money::run(command)).await,
+        Command::Action(command) => Box::pin(admin::actions::run(command)).await,
+        Command::Doctor(arguments) => Box::pin(server::doctor::run(arguments)).await,
         Command::Bench(arguments) => Box::pin(bench::run(arguments)).await,
         Command::Version { json } => {
             print(&version(json));
@@ -421,7 +397,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
             overwrite,
             from,
         } => {
-            print(&backup::back_up(&from.load()?, &file, overwrite)?);
+            print(&server::backup::back_up(&from.load()?, &file, overwrite)?);
             Ok(())
         }
         Command::Restore {
@@ -429,20 +405,20 @@ async fn execute(command: Command) -> Result<(), RunError> {
             overwrite,
             to,
         } => {
-            print(&backup::restore(&to.load()?, &file, overwrite)?);
+            print(&server::backup::restore(&to.load()?, &file, overwrite)?);
             Ok(())
         }
         // A readiness check reports the present state, so it does not wait for the node.
         Command::Ready { server } => {
             show_from(&server.at_once()?, Method::GET, "/ready", None).await
         }
-        Command::Store(command) => Box::pin(store::run(command)).await,
-        Command::User(command) => Box::pin(users::user(command)).await,
-        Command::Token(command) => Box::pin(users::token(command)).await,
-        Command::Agent(command) => Box::pin(agents::run(command)).await,
-        Command::App(command) => Box::pin(apps::run(command)).await,
+        Command::Store(command) => Box::pin(server::store::run(command)).await,
+        Command::User(command) => Box::pin(admin::users::user(command)).await,
+        Command::Token(command) => Box::pin(admin::users::token(command)).await,
+        Command::Agent(command) => Box::pin(fleet::agents::run(command)).await,
+        Command::App(command) => Box::pin(admin::apps::run(command)).await,
         Command::Agreement(AgreementCommand::Verify { file, server_key }) => {
-            print(&agreement::verify(&file, server_key.as_deref())?);
+            print(&fleet::agreement::verify(&file, server_key.as_deref())?);
             Ok(())
         }
         Command::Cluster(ClusterCommand::Cert(arguments)) => {
@@ -464,14 +440,20 @@ fn print(text: &str) {
         return;
     }
     // The reader may have closed the pipe (`muster config | head`).
-    let _gone = writeln!(std::io::stdout(), "{}", output::printable(text.trim_end()));
+    let _gone = writeln!(
+        std::io::stdout(),
+        "{}",
+        common::output::printable(text.trim_end())
+    );
 }
 
 fn version(as_json: bool) -> String {
     use std::env::consts::{ARCH, OS};
     let version = env!("CARGO_PKG_VERSION");
     if as_json {
-        return output::json_array(vec![json!({ "version": version, "os": OS, "arch": ARCH })]);
+        return common::output::json_array(vec![
+            json!({ "version": version, "os": OS, "arch": ARCH }),
+        ]);
     }
     format!("muster {version}")
 }
@@ -495,7 +477,7 @@ pub(crate) async fn asked_to_stop() {
 }
 
 fn write_documents(root: &Path) -> Result<(), RunError> {
-    for (path, text) in documents::all() {
+    for (path, text) in server::documents::all() {
         let path = root.join(path);
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
     }
@@ -524,7 +506,7 @@ async fn show_from(
 
 /// Prints a whole list, following its cursors.
 async fn show_all(server: &Server, path: &str) -> Result<(), RunError> {
-    let listing = lists::fetch_from(&server.client()?, path, "", usize::MAX).await?;
+    let listing = admin::lists::fetch_from(&server.client()?, path, "", usize::MAX).await?;
     print(&serde_json::to_string_pretty(&listing.rows)?);
     Ok(())
 }

@@ -426,7 +426,7 @@ mod tests {
         assert_eq!(config.limits.joins_per_agent.burst, 9);
         assert_eq!(
             config.stream.acknowledge,
-            muster_actors::settings::Acknowledge::Memory
+            muster_actors::context::settings::Acknowledge::Memory
         );
     }
 

@@ -15,7 +15,7 @@ mod value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use muster_actors::settings::{
+use muster_actors::context::settings::{
     ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
     TaskSettings,
 };

@@ -14,7 +14,7 @@ use super::respond;
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::extract::read_body;
+use crate::rest::common::extract::read_body;
 use crate::rest::tasks::bulk::act_for;
 
 const FIELDS: [&str; 11] = [

@@ -27,7 +27,7 @@ use crate::http::answer::{Refused, write_cursor};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::lists::ListQuery;
 use crate::rest::agents;
-use crate::rest::extract::PageParams;
+use crate::rest::common::extract::PageParams;
 
 const TURNS: usize = 20;
 

@@ -19,13 +19,16 @@ use crate::app::App;
 use crate::audit::{Change, created_id};
 use crate::http::answer::Refused;
 use crate::http::peer::Origin;
+use crate::rest::accounts::{erasure, keys};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::{self, actions};
 use crate::rest::agents::{by_name, own_agent};
-use crate::rest::extract::{self, AgentInPath, Body, Id, Key, Operator, Pair, State, read_body};
-use crate::rest::operator::path_id;
+use crate::rest::common::extract;
+use crate::rest::common::extract::{AgentInPath, Body, Id, Key, Operator, Pair, State, read_body};
+use crate::rest::common::operator::path_id;
+use crate::rest::money::payments;
+use crate::rest::realtime::apps;
 use crate::rest::tasks::{Role, in_role};
-use crate::rest::{apps, erasure, keys, payments};
 
 pub(super) struct Form(pub Params);
 

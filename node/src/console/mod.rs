@@ -41,7 +41,7 @@ use crate::http::peer::Origin;
 use crate::http::routes::Routes;
 use crate::http::upgrade::header;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::extract::{Id, Params, State};
+use crate::rest::common::extract::{Id, Params, State};
 use crate::rest::realtime::answer::OwnForm;
 use crate::rest::streams::{self, ReadParams};
 use crate::rest::tasks;

@@ -25,9 +25,9 @@ use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::cluster_status;
 use crate::rest::admin::instances::key_of;
 use crate::rest::admin::lists::{ListQuery, find};
-use crate::rest::extract::Pair;
-use crate::rest::extract::{PageParams, read_query};
-use crate::rest::operator::path_id;
+use crate::rest::common::extract::Pair;
+use crate::rest::common::extract::{PageParams, read_query};
+use crate::rest::common::operator::path_id;
 
 /// Rows of a table that shares its page with others.
 const EXCERPT_ROWS: usize = 10;

@@ -13,7 +13,7 @@ use super::forms::Form;
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::operator::path_id;
+use crate::rest::common::operator::path_id;
 use crate::rest::rules::owner_for;
 
 /// What the name of a pause has before its capability.

@@ -9,7 +9,7 @@ use super::content::document;
 use crate::app::App;
 use crate::http::answer::{Refused, write_cursor};
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::extract::PageParams;
+use crate::rest::common::extract::PageParams;
 use crate::rest::tasks::steps::page_of;
 use crate::rest::tasks::{self, Role};
 

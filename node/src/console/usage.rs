@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::extract::read_query;
+use crate::rest::common::extract::read_query;
 use crate::rest::usage::{UsageParams, sums_for};
 
 const DAYS: i64 = 30;

@@ -28,7 +28,7 @@ use super::following::{self, Following, KEEP_ALIVE};
 use super::{json_response, with_advice};
 use crate::http::body::essence;
 use crate::http::event_stream::KeepAlive;
-use crate::rest::extract::Id;
+use crate::rest::common::extract::Id;
 
 pub fn refused(refusal: &Refusal) -> Response {
     let (status, body) = error::refused(refusal);

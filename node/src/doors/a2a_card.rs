@@ -23,8 +23,8 @@ use crate::app::App;
 use crate::http::answer::Refused;
 use crate::http::forwarded;
 use crate::http::peer::Origin;
-use crate::rest::extract::{Id, State};
-use crate::rest::party::Party;
+use crate::rest::common::extract::{Id, State};
+use crate::rest::common::party::Party;
 
 pub async fn show(
     app: State,

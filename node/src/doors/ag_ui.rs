@@ -18,7 +18,7 @@ use super::client::{Client, Start};
 use super::following::{Following, load_history};
 use crate::http::answer::Refused;
 use crate::http::event_stream;
-use crate::rest::extract::{Id, Params};
+use crate::rest::common::extract::{Id, Params};
 
 #[derive(Deserialize)]
 pub struct RunParams {

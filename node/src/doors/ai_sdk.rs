@@ -19,8 +19,8 @@ use super::client::{Client, Start};
 use super::following::Following;
 use super::json_response;
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::common::extract::{Id, Pair};
 use crate::rest::conversations::StoppedTurns;
-use crate::rest::extract::{Id, Pair};
 
 pub async fn send(
     client: Client,

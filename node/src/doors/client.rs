@@ -26,9 +26,9 @@ use crate::http::answer::Refused;
 use crate::http::incoming::Trimmed;
 use crate::http::peer::Origin;
 use crate::http::public_address::PublicAddress;
-use crate::rest::extract::Params;
-use crate::rest::party::Party;
-use crate::rest::stream_events;
+use crate::rest::common::extract::Params;
+use crate::rest::common::party::Party;
+use crate::rest::streams::events;
 
 /// How often answers are sent again after another device was quicker with one of them.
 const RACES_MAX: usize = 3;
@@ -140,7 +140,7 @@ impl Client {
 
     /// Comes before a task is made, so that none is made for a response that is then refused.
     pub fn admit_stream(&self) -> Result<(), Refusal> {
-        stream_events::admit(&self.app, self.party.principal())
+        events::admit(&self.app, self.party.principal())
     }
 
     /// For a handler that waits afterwards, and so cannot hold a store permit throughout.

@@ -27,7 +27,7 @@ use muster_protocol::wire::topic::task_stream_topic;
 use super::client::{Client, Start};
 use crate::admission::SMALL_BYTES;
 use crate::http::event_stream::KeepAlive;
-use crate::rest::stream_events;
+use crate::rest::streams::events;
 
 /// Python's clients give up after 5 s without a byte.
 pub const KEEP_ALIVE: KeepAlive = KeepAlive {
@@ -326,7 +326,7 @@ pub fn respond(
             .into_iter()
             .filter(move |_| !is_complete.load(Ordering::Relaxed)),
     );
-    stream_events::respond(
+    events::respond(
         &client.app,
         &client.party,
         &client.origin,

@@ -22,7 +22,7 @@ use super::following::Following;
 use super::{json_response, with_advice};
 use crate::http::answer::Refused;
 use crate::http::peer::HungUp;
-use crate::rest::extract::Id;
+use crate::rest::common::extract::Id;
 
 pub fn refused(refusal: &Refusal) -> Response {
     let (status, body) = openai::refused(refusal);

@@ -30,7 +30,7 @@ use super::json_response;
 use super::openai::{failed, load_usage, not_to_repeat, refused};
 use crate::http::answer::Refused;
 use crate::http::peer::HungUp;
-use crate::rest::extract::{Id, Params};
+use crate::rest::common::extract::{Id, Params};
 
 #[derive(Deserialize)]
 pub struct RetrieveParams {

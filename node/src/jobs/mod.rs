@@ -6,7 +6,7 @@ mod runner;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use muster_actors::expiry::Expiry;
+use muster_actors::context::expiry_backlog::Expiry;
 use muster_actors::reports::global_stats;
 use muster_actors::runtime;
 use muster_actors::runtime::failure_log::FailureLog;

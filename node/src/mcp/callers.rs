@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use muster_actors::phoenix::channels::find;
-use muster_actors::requests::AgentRequest;
+use muster_actors::services::requests::AgentRequest;
 use muster_actors::streams::{ReaderOptions, StreamEvent};
 use muster_actors::tasks::access::Requester;
 use muster_protocol::agents::discovery::{Query, SortBy};

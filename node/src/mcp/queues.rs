@@ -1,6 +1,6 @@
 //! The tools for work queues.
 
-use muster_actors::requests::Keyed;
+use muster_actors::services::requests::Keyed;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::unknown_fields::read;
 use muster_protocol::queues::request::WorkRequest;

@@ -29,7 +29,7 @@ use crate::http::endpoint::boxed;
 use crate::http::event_stream;
 use crate::http::needs::{Duration, Needs};
 use crate::http::routes::Routes;
-use crate::rest::extract::Id;
+use crate::rest::common::extract::Id;
 use crate::rest::realtime::answer::OwnForm;
 
 type Service = StreamableHttpService<TargetTools, NeverSessionManager>;

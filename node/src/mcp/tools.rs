@@ -36,8 +36,8 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::contained::contained;
 use crate::http::answer::{Refused, write_cursor};
-use crate::rest::chunk::emit;
-use crate::rest::extract::PageParams;
+use crate::rest::common::extract::PageParams;
+use crate::rest::streams::chunk::emit;
 use crate::rest::tasks::{provider_of, show_to, visible};
 
 /// The tools, for one session or, without sessions, for one request.

@@ -14,9 +14,9 @@ use muster_protocol::files::signed_urls::{LONGEST_MS, USUAL_MS};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, Id, Params, State};
-use super::party::Party;
-use super::views::{Envelope, Refusals, Removed};
+use super::common::extract::{Body, Id, Params, State};
+use super::common::party::Party;
+use super::common::views::{Envelope, Refusals, Removed};
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::body::{claims_packing, essence};

@@ -15,8 +15,8 @@ use muster_protocol::webhooks::Webhook;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::{Body, Id, Operator, PageParams, Params, State};
-use super::views::{Envelope, Refusals, Removed};
+use super::common::extract::{Body, Id, Operator, PageParams, Params, State};
+use super::common::views::{Envelope, Refusals, Removed};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};

@@ -14,7 +14,7 @@ use crate::app::App;
 use crate::auth::end_users::EndUserToken;
 use crate::http::credentials::shown_bearer;
 use crate::http::needs::{Credential, Form, Needs};
-use crate::rest::extract::read_query;
+use crate::rest::common::extract::read_query;
 
 #[derive(Deserialize)]
 struct InQuery {

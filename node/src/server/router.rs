@@ -46,8 +46,9 @@ use crate::http::routes::{Route, Routes};
 use crate::http::unread::{IgnoredFields, RawRequest};
 use crate::mcp::Waited;
 use crate::metric_definitions::RequestLabels;
+use crate::rest::realtime;
 use crate::rest::realtime::answer::{OwnForm, in_its_form};
-use crate::rest::{realtime, stream_events};
+use crate::rest::streams::events;
 use crate::{hosted, rest};
 
 pub struct Front {
@@ -296,7 +297,7 @@ async fn answer(
     let app = &front.app;
     let needs = &route.needs;
     let opens_stream = needs.opens_event_stream(request.method(), request.headers());
-    let is_resuming = opens_stream && stream_events::is_resuming(request.uri(), request.headers());
+    let is_resuming = opens_stream && events::is_resuming(request.uri(), request.headers());
     let shortcut = needs
         .shortcut
         .filter(|_| request.method() == Method::POST && request.uri().query().is_none());
@@ -350,7 +351,7 @@ async fn answer(
     }
 
     if opens_stream {
-        stream_events::refusal_as_event(app, &mut response, is_resuming);
+        events::refusal_as_event(app, &mut response, is_resuming);
     }
 
     if needs.form == Form::Realtime {
@@ -410,7 +411,7 @@ async fn in_a_task(
             Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
         };
         (
-            Box::pin(rest::idempotency::once(app, request, &id, run)).await,
+            Box::pin(rest::common::idempotency::once(app, request, &id, run)).await,
             permit,
         )
     };

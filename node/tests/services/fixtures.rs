@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use muster_actors::context::settings::{
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    TaskSettings,
+};
 use muster_actors::metric_definitions::Metrics;
 use muster_actors::node::parts::{Parts, ReportParts};
 use muster_actors::ports::cluster::Cluster;
 use muster_actors::ports::store::{FigureStore, Store};
 use muster_actors::services::Core;
-use muster_actors::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
-    TaskSettings,
-};
 use muster_actors::streams::ack::Ack;
 use muster_node::outbound::webhook::WebhookClient;
 use muster_platform::system_clock;

@@ -11,8 +11,8 @@ use muster_protocol::tasks::record::TaskAction;
 use smol_str::SmolStr;
 
 use super::State;
+use crate::context::settings::Acknowledge;
 use crate::ports::store::{Append, TaskSteps, Urgency};
-use crate::settings::Acknowledge;
 use crate::streams::ack::Ack;
 use crate::streams::command::Command;
 

@@ -12,10 +12,10 @@ use ractor::ActorRef;
 use smol_str::{SmolStr, ToSmolStr};
 
 use super::{Role, State};
+use crate::context::settings::StreamOwner;
 use crate::ports::store::CREATED_EPOCH;
 use crate::runtime::inbox::Wake;
 use crate::runtime::span;
-use crate::settings::StreamOwner;
 use crate::streams::command::Command;
 
 /// Chunks in a row from one other node after which a stream moves there. A move takes several

@@ -20,9 +20,9 @@ use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 
 use super::{Missed, News, payload};
+use crate::agents::invitations::{INVITATIONS_MAX, Invitations};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outcome, Outlet};
-use crate::invitations::{INVITATIONS_MAX, Invitations};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::{Listener, Subscription};
 use crate::runtime::span;

@@ -10,8 +10,8 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 use super::{say, say_token};
-use crate::cli::output::text;
-use crate::cli::run::read_lines;
+use crate::cli::common::output::text;
+use crate::cli::tasks::run::read_lines;
 use crate::typed_answer::read_answer;
 
 /// A CI job's input may be a pipe that stays open although nothing ever writes to it.

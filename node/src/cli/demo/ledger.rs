@@ -5,8 +5,8 @@ use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;
 use serde_json::Value;
 
-use crate::cli::lists;
-use crate::cli::output::text;
+use crate::cli::admin::lists;
+use crate::cli::common::output::text;
 
 /// Returns a line for each ledger entry of the task, oldest first.
 ///

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::answers::Answers;
 use super::worker::{ARTICLE, LAST_WORD_OF_A, PLAN, PLANNER, Process, WORKER_A, WORKER_B, WRITE};
 use super::{STAYS, ledger, new_user, register, say, say_token};
-use crate::cli::output::text;
+use crate::cli::common::output::text;
 
 const REQUEST: &str = "Write an article about the tides.";
 const FUNDS: &str = "10";

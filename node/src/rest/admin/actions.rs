@@ -16,9 +16,9 @@ use super::administrator::Administrator;
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::rest::agents::own_agent;
-use crate::rest::extract::{Body, Id, Key, State};
+use crate::rest::common::extract::{Body, Id, Key, State};
+use crate::rest::common::views::{Envelope, Refusals, Removed};
 use crate::rest::tasks::{self, NewTask, Reassignment, Role, in_role};
-use crate::rest::views::{Envelope, Refusals, Removed};
 use crate::rest::{messages, queues};
 
 /// Cancels a task and refunds its escrow.

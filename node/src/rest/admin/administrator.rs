@@ -22,7 +22,7 @@ use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
 use crate::http::peer::Origin;
 use crate::http::upgrade::header;
-use crate::rest::extract::scope_of;
+use crate::rest::common::extract::scope_of;
 
 #[derive(Clone)]
 pub struct Administrator(Caller);

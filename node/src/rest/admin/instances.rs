@@ -12,8 +12,8 @@ use muster_protocol::limits::Tenant;
 
 use super::administrator::Administrator;
 use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::extract::{Pair, State};
-use crate::rest::views::{Envelope, Refusals, Removed};
+use crate::rest::common::extract::{Pair, State};
+use crate::rest::common::views::{Envelope, Refusals, Removed};
 
 pub fn key_of(Pair(class, name): &Pair<String, String>) -> Result<Key, ErrorCode> {
     let (class, name) = names::class(class)

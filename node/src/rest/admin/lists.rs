@@ -24,8 +24,8 @@ use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::endpoint::endpoints;
 use crate::http::routes::Routes;
-use crate::rest::extract::{PageParams, Params, State};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{PageParams, Params, State};
+use crate::rest::common::views::{Envelope, Refusals};
 
 const MATCHES_PER_LIST: usize = 10;
 

@@ -3,6 +3,7 @@
 
 pub mod actions;
 pub mod administrator;
+pub mod agent_classes;
 pub mod instances;
 pub mod lists;
 pub mod report;
@@ -17,8 +18,8 @@ use muster_protocol::limit;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{AgentInPath, Body, Id, Operator, PageParams, Pair, Params, State};
-use super::views::{AgentView, CredentialView, Envelope, Issued, Refusals, Revoked};
+use super::common::extract::{AgentInPath, Body, Id, Operator, PageParams, Pair, Params, State};
+use super::common::views::{AgentView, CredentialView, Envelope, Issued, Refusals, Revoked};
 use crate::auth::Terms;
 use crate::http::answer::{Answer, Handled, Refused};
 

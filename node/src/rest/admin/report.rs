@@ -7,9 +7,9 @@ use muster_protocol::tasks::record::Task;
 use super::administrator::Administrator;
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::extract::{Id, State};
+use crate::rest::common::extract::{Id, State};
+use crate::rest::common::views::{Envelope, Refusals};
 use crate::rest::tasks::{self, Role};
-use crate::rest::views::{Envelope, Refusals};
 
 /// Returns a report on a task.
 ///

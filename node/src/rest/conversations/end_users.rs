@@ -8,7 +8,7 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::end_user::EndUserSettings;
 use muster_protocol::realtime::app::{App, KeyKind};
 
-use crate::rest::extract::State;
+use crate::rest::common::extract::State;
 
 pub(crate) async fn check(
     app: &State,

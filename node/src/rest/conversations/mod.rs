@@ -26,10 +26,10 @@ use muster_protocol::wire::event_stream::{Place, write_event, write_retry};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, Id, PageParams, Params, State, key_text};
-use super::party::Party;
-use super::stream_events;
-use super::views::{Envelope, Refusals, Removed};
+use super::common::extract::{Body, Id, PageParams, Params, State, key_text};
+use super::common::party::Party;
+use super::common::views::{Envelope, Refusals, Removed};
+use super::streams::events;
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::event_stream::KeepAlive;
@@ -418,7 +418,7 @@ pub async fn events(
     Params(params): Params<EventsParams>,
 ) -> Result<Response, Refused> {
     let id = id_of(&app, &party, &name, params.external_client)?;
-    stream_events::admit(&app, party.principal())?;
+    events::admit(&app, party.principal())?;
     let resumed = headers
         .get("last-event-id")
         .and_then(|id| id.to_str().ok())
@@ -439,7 +439,7 @@ pub async fn events(
 
     // Send an id at once, so that a reader that is cut off before its first event resumes here.
     let mut opening = format!("id: {version}\n").into_bytes();
-    write_retry(&mut opening, stream_events::RETRY_MS);
+    write_retry(&mut opening, events::RETRY_MS);
     opening.push(b'\n');
     let encoded = events.map(|event| {
         let mut out = Vec::new();
@@ -453,7 +453,7 @@ pub async fn events(
     });
 
     let encoded = stream::iter([opening]).chain(encoded).map(Bytes::from);
-    Ok(stream_events::respond(
+    Ok(events::respond(
         &app,
         &party,
         &origin,

@@ -7,8 +7,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled};
-use crate::rest::extract::{Body, Id, Params, State};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{Body, Id, Params, State};
+use crate::rest::common::views::{Envelope, Refusals};
 
 /// Which state.
 #[derive(Deserialize, IntoParams)]

@@ -20,9 +20,9 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
-use super::extract::{Body, Id, Key, PageParams, Params, State};
+use super::common::extract::{Body, Id, Key, PageParams, Params, State};
+use super::common::views::{Envelope, Refusals};
 use super::tasks::{NewTask, Role, in_role, shown};
-use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};

@@ -13,7 +13,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::answer::{Handled, RealtimeResponse, Refusals};
 use super::caller::{Backend, PathName};
-use crate::rest::extract::State;
+use crate::rest::common::extract::State;
 
 /// Maximum messages per response.
 const MESSAGES_MAX: usize = 1_000;

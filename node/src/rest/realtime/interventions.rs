@@ -18,7 +18,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::answer::{Handled, RealtimeResponse, Refusals};
 use super::caller::{Backend, PathName, SERVER, read};
-use crate::rest::extract::State;
+use crate::rest::common::extract::State;
 
 /// Maximum open questions per response.
 const OPEN_MAX: usize = 1_000;

@@ -3,9 +3,11 @@
 
 pub mod agents;
 pub mod answer;
+pub mod apps;
 pub mod caller;
 pub mod history;
 pub mod interventions;
+pub mod namespaces;
 pub mod rest;
 pub mod tokens;
 

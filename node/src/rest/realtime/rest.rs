@@ -21,7 +21,7 @@ use super::agents;
 use super::answer::{Handled, RealtimeResponse, Refusals};
 use super::caller::{Backend, PathName, RealtimeCaller, SERVER, read};
 use crate::http::list_filters::ListFilters;
-use crate::rest::extract::State;
+use crate::rest::common::extract::State;
 
 /// A message to publish.
 #[derive(Deserialize, ToSchema)]

@@ -21,8 +21,8 @@ use super::caller::{RealtimeCaller, read};
 use crate::auth::end_users::agent_kid;
 use crate::auth::{Caller, token};
 use crate::http::revealed::Revealed;
-use crate::rest::auth::open_session;
-use crate::rest::extract::State;
+use crate::rest::accounts::auth::open_session;
+use crate::rest::common::extract::State;
 
 /// Default token lifetime, in seconds.
 const LIFETIME_S: i64 = 3_600;

@@ -7,8 +7,8 @@ use muster_protocol::rules::rule::{Rule, RuleView};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::extract::{Body, Id, Params, State};
-use super::views::{Envelope, Refusals, Removed};
+use super::common::extract::{Body, Id, Params, State};
+use super::common::views::{Envelope, Refusals, Removed};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};

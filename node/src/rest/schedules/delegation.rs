@@ -13,8 +13,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled};
-use crate::rest::extract::{Body, Id, PageParams, Pair, Params, State};
-use crate::rest::views::{Envelope, Refusals, Removed};
+use crate::rest::common::extract::{Body, Id, PageParams, Pair, Params, State};
+use crate::rest::common::views::{Envelope, Refusals, Removed};
 
 /// Lists the schedules of a task's end user, or of its client if it has no end user.
 ///

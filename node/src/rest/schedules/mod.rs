@@ -12,8 +12,8 @@ use muster_protocol::schedules::view::ScheduleView;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::extract::{Body, Id, PageParams, Params, State};
-use super::views::{Envelope, Refusals, Removed};
+use super::common::extract::{Body, Id, PageParams, Params, State};
+use super::common::views::{Envelope, Refusals, Removed};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled};

@@ -6,8 +6,8 @@ use crate::app::App;
 use crate::audit::{Actor, Change};
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused, write_cursor};
-use crate::rest::extract::{Body, PageParams, State};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{Body, PageParams, State};
+use crate::rest::common::views::{Envelope, Refusals};
 
 pub async fn act_for(
     app: &App,

@@ -10,8 +10,8 @@ use utoipa::ToSchema;
 use super::steps::visible;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled};
-use crate::rest::extract::{Body, Id, State};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{Body, Id, State};
+use crate::rest::common::views::{Envelope, Refusals};
 
 /// A cleanup was stored.
 #[derive(Serialize, ToSchema)]

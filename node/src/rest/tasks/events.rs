@@ -22,8 +22,8 @@ use crate::http::credentials::reveals;
 use crate::http::public_address::PublicAddress;
 use crate::http::revealed::Revealed;
 use crate::http::unread::IgnoredFields;
-use crate::rest::extract::{Body, Id, PageParams, Params, State, key_text};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{Body, Id, PageParams, Params, State, key_text};
+use crate::rest::common::views::{Envelope, Refusals};
 
 /// Sends an event to a task.
 ///

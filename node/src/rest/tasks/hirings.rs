@@ -17,8 +17,8 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::rest::agents::lookup;
-use crate::rest::extract::{Body, Id, Key, PageParams, Params, State};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{Body, Id, Key, PageParams, Params, State};
+use crate::rest::common::views::{Envelope, Refusals};
 
 /// A hiring and its task.
 #[derive(Serialize, ToSchema)]

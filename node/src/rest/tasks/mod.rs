@@ -30,9 +30,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, FrequentCaller, Id, Key, PageParams, Params, State, key_text};
-use super::party::Party;
-use super::views::{Envelope, Refusals};
+use super::common::extract::{Body, FrequentCaller, Id, Key, PageParams, Params, State, key_text};
+use super::common::party::Party;
+use super::common::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};

@@ -10,8 +10,8 @@ use utoipa::IntoParams;
 use super::submitted_by;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled};
-use crate::rest::extract::{PageParams, Params, State};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{PageParams, Params, State};
+use crate::rest::common::views::{Envelope, Refusals};
 
 /// Whose questions.
 #[derive(Deserialize, IntoParams)]

@@ -18,8 +18,8 @@ use utoipa::{IntoParams, ToSchema};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
-use crate::rest::extract::{Body, Id, PageParams, Pair, Params, State};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::common::extract::{Body, Id, PageParams, Pair, Params, State};
+use crate::rest::common::views::{Envelope, Refusals};
 
 /// A task is for its parties, and for the side of the worker that has parked it.
 async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Refused> {

@@ -11,9 +11,9 @@ use muster_protocol::usage::view::{Interval, TaskUsage, UsageQuery, UsageSum};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::extract::{Body, Id, Params, Producer, State};
+use super::common::extract::{Body, Id, Params, Producer, State};
+use super::common::views::{Envelope, Refusals};
 use super::tasks::steps::visible;
-use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};

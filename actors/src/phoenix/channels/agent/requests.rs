@@ -5,8 +5,8 @@ use muster_protocol::wire::topic::event;
 
 use super::{Answer, current_agent};
 use crate::phoenix::channels::Push;
-use crate::requests::AgentRequest;
 use crate::runtime::span;
+use crate::services::requests::AgentRequest;
 
 pub(super) fn named(name: &str) -> Option<AgentRequest> {
     Some(match name {

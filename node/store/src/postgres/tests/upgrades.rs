@@ -1,6 +1,6 @@
 //! The upgrade gate, on a database in which older nodes have left their rows.
 
-use muster_actors::upgrade_gate::UpgradeGate;
+use muster_actors::context::upgrade_gate::UpgradeGate;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::cluster::feature::Feature;
 

@@ -1,0 +1,517 @@
+//! `muster agents`, `tasks`, `failures`, `rules` and the other admin lists, as tables or JSON
+//! arrays.
+
+use clap::{Args, Subcommand};
+use muster_agents::http_client::{HttpClient, RequestError};
+use muster_platform::system_clock;
+use muster_protocol::admin::report;
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::time::Timestamp;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use crate::cli::common::input;
+use crate::cli::common::output;
+use crate::cli::common::output::Column;
+use crate::cli::common::output::Format::{Age, Text, With};
+use crate::cli::tasks::{rules, schedules};
+use crate::cli::{RunError, Server, print};
+
+const PAGE_ROWS: usize = 100;
+
+#[derive(Subcommand)]
+pub(crate) enum ListCommand {
+    /// List agents with their status, capabilities, load and prices.
+    Agents {
+        /// Search by name, DID or id.
+        search: Option<String>,
+        /// Filter by status: online, offline, active, inactive, draft, suspended or banned.
+        #[arg(long)]
+        status: Option<String>,
+        /// Include only agents with this capability.
+        #[arg(long)]
+        capability: Option<String>,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// List tasks.
+    Tasks {
+        /// Include only the tasks of this end user.
+        #[arg(long)]
+        user: Option<String>,
+        /// Filter by status: open, waiting, parked, held (queued by a rule), stuck, dead_letter, pending, in_progress,
+        /// completed, failed or cancelled.
+        #[arg(long)]
+        status: Option<String>,
+        /// Include only tasks for this capability.
+        #[arg(long)]
+        capability: Option<String>,
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// Group failed tasks that were not retried, by cause.
+    Failures {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List rules and their current usage.
+    Rules(Options),
+    /// List schedules with their next run and last outcome.
+    Schedules {
+        /// Search by name, end user or id.
+        search: Option<String>,
+        /// Filter by status: active, paused or ended.
+        #[arg(long)]
+        status: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List open connections.
+    Connections {
+        /// Search by address, topic, node, peer or id.
+        search: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List the instances of hosted agents.
+    Instances {
+        /// Search for text in the instance's full name, which is CLASS/NAME.
+        search: Option<String>,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// List each owner's storage usage and quota.
+    Storage(Options),
+    /// List messages between agents, including failed messages.
+    Messages {
+        /// Filter by status: waiting, dead_letter, or any value in the STATUS column.
+        #[arg(long)]
+        status: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List keys and tokens, without their secrets.
+    Keys(AgentOptions),
+}
+
+#[derive(Args)]
+pub(crate) struct Options {
+    /// The maximum number of rows to show, newest first.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Show every row.
+    #[arg(long, conflicts_with = "limit")]
+    all: bool,
+    /// Print the result as a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Args)]
+pub(crate) struct AgentOptions {
+    /// Include only rows that belong to the agent with this id.
+    #[arg(long, value_name = "ID", value_parser = agent_id)]
+    agent: Option<AgentId>,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// The filters that `muster tasks` and `muster bulk` share.
+#[derive(Args)]
+pub(crate) struct Selection {
+    /// Include only tasks with this tag. You can repeat this flag.
+    #[arg(long = "tag", value_name = "NAME=VALUE")]
+    tags: Vec<String>,
+    /// Include only tasks that failed, or whose last try failed, with this error type.
+    #[arg(long, value_name = "TYPE")]
+    error: Option<String>,
+    /// Include only tasks that failed in this step.
+    #[arg(long, value_name = "NAME")]
+    step: Option<String>,
+    /// Include only tasks since this time. Pass an age such as 2h, a date or a timestamp.
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Include only tasks before this time. The formats are the same as for --since.
+    #[arg(long, value_name = "TIME")]
+    before: Option<String>,
+}
+
+impl Selection {
+    /// By the names that the API has for them.
+    pub(crate) fn fields(&self) -> Result<Vec<(&'static str, Option<String>)>, RunError> {
+        let tags = Some(input::tags_of("--tag", &self.tags)?).filter(|tags| !tags.is_empty());
+        Ok(vec![
+            ("tags", tags.map(|tags| Value::from(tags).to_string())),
+            ("error_type", self.error.clone()),
+            ("failed_step", self.step.clone()),
+            ("created_after", self.since.clone()),
+            ("created_before", self.before.clone()),
+        ])
+    }
+}
+
+pub(crate) fn shown_tags(tags: &Value) -> String {
+    let pairs = tags.as_object().into_iter().flatten();
+    let pairs: Vec<String> = pairs
+        .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
+        .collect();
+    output::text(
+        &Some(pairs.join(", "))
+            .filter(|text| !text.is_empty())
+            .into(),
+    )
+}
+
+pub(crate) fn agent_id(text: &str) -> Result<AgentId, &'static str> {
+    text.trim()
+        .parse()
+        .map_err(|_| "must be an id from `muster agents`")
+}
+
+const AGENTS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("STATUS", "/status", Text),
+    ("ONLINE", "/online", Text),
+    ("UPTIME", "/online_since", Age),
+    ("OPEN", "/open_tasks", Text),
+    ("DONE", "/tasks_completed", Text),
+    ("FAILED", "/tasks_failed", Text),
+    ("REPUTATION", "/reputation", Text),
+    ("PRICE", "", With(prices)),
+    ("CAPABILITIES", "/capabilities", Text),
+];
+
+pub(crate) const TASKS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("STATUS", "", With(task_status)),
+    ("CAPABILITY", "/capability", Text),
+    ("CLIENT", "/client", With(agent_name)),
+    ("PROVIDER", "/provider", With(agent_name)),
+    ("AGE", "/created_at", Age),
+    ("TOOK", "/duration_ms", With(took)),
+    ("FAILED TRIES", "/tries", Text),
+    ("END USER", "/external_client", Text),
+    ("INPUT", "/preview", Text),
+];
+
+const FAILURES: &[Column] = &[
+    ("TASKS", "/count", Text),
+    ("CAPABILITY", "/capability", Text),
+    ("ERROR", "/error_type", Text),
+    ("STEP", "/failed_step", Text),
+    ("NEWEST", "/task_id", Text),
+    ("MESSAGE", "/message", Text),
+];
+
+const CONNECTIONS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("NODE", "/node", Text),
+    ("PROTOCOL", "/protocol", Text),
+    ("ADDRESS", "/address", Text),
+    ("QUEUED BYTES", "/queued_bytes", Text),
+    ("AGE", "/connected_at", Age),
+    ("TOPICS", "/topics", Text),
+];
+
+const INSTANCES: &[Column] = &[
+    ("CLASS", "/class", Text),
+    ("NAME", "/name", Text),
+    ("STATE BYTES", "/state_bytes", Text),
+    ("DATABASE BYTES", "/database_bytes", Text),
+    ("TIMERS", "/timer_count", Text),
+    ("LAST WOKEN", "/started_at", Age),
+];
+const STORAGE: &[Column] = &[
+    ("USER", "/user_id", Text),
+    (
+        "NAME",
+        "/name",
+        With(|name| {
+            if name.is_null() {
+                "(no owner)".into()
+            } else {
+                output::text(name)
+            }
+        }),
+    ),
+    ("STORED BYTES", "/stored_bytes", Text),
+    ("QUOTA", "/quota_bytes", Text),
+];
+
+const MESSAGES: &[Column] = &[
+    ("ID", "/id", Text),
+    ("FROM", "/from", With(agent_name)),
+    ("TO", "/to", With(agent_name)),
+    ("KIND", "/kind", Text),
+    ("STATUS", "/status", Text),
+    ("RETRIES", "/retries", Text),
+    ("AGE", "/created_at", Age),
+    ("REASON", "/reason", Text),
+];
+
+const KEYS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("HOLDER", "/holder", Text),
+    ("KIND", "/kind", Text),
+    ("LABEL", "/label", Text),
+    ("SCOPES", "/scopes", Text),
+    ("AGE", "/created_at", Age),
+    ("EXPIRES", "/expires_at", Text),
+    ("REVOKED", "/revoked_at", Text),
+];
+
+/// The server withholds the names of other users' private agents.
+pub(crate) fn agent_name(agent: &Value) -> String {
+    output::text(
+        &agent[if agent["name"].is_null() {
+            "id"
+        } else {
+            "name"
+        }],
+    )
+}
+
+/// An agent's base price, followed by the prices that its capabilities have.
+fn prices(agent: &Value) -> String {
+    let handlers = agent["handlers"].as_object().into_iter().flatten();
+    let prices: Vec<String> = handlers
+        .filter_map(|(name, terms)| Some(format!("{name}={}", terms["price"].as_str()?)))
+        .collect();
+    let base = output::text(&agent["base_price"]);
+    if prices.is_empty() {
+        base
+    } else {
+        format!("{base} ({})", prices.join(", "))
+    }
+}
+
+pub(crate) fn took(ms: &Value) -> String {
+    ms.as_i64()
+        .map_or_else(|| output::text(ms), report::duration)
+}
+
+pub(crate) fn task_status(task: &Value) -> String {
+    let reasons: Vec<String> = task["waiting_for"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(output::text)
+        .collect();
+
+    if task["held_by"].is_string() {
+        return format!("held by {}", output::text(&task["held_by"]));
+    }
+    if !reasons.is_empty() {
+        return format!("waiting for {}", reasons.join(", "));
+    }
+
+    let flag = ["stuck", "waiting"]
+        .into_iter()
+        .find(|flag| task[*flag] == true);
+    flag.map_or_else(|| output::text(&task["status"]), str::to_owned)
+}
+
+pub(crate) struct Listing {
+    pub rows: Vec<Value>,
+    pub has_more: bool,
+    /// The server's time, so that ages do not depend on this machine's clock.
+    pub now: Timestamp,
+}
+
+/// Follows the cursors of an admin list. `filters` is empty or has the form `&name=value`.
+pub(crate) async fn fetch(
+    client: &HttpClient,
+    name: &str,
+    filters: &str,
+    limit: usize,
+) -> Result<Listing, RequestError> {
+    fetch_from(client, &format!("/api/v1/admin/{name}"), filters, limit).await
+}
+
+/// Like [`fetch`], for the list at any path.
+pub(crate) async fn fetch_from(
+    client: &HttpClient,
+    path: &str,
+    filters: &str,
+    limit: usize,
+) -> Result<Listing, RequestError> {
+    let mut rows = Vec::new();
+    let mut cursor = String::new();
+    loop {
+        let wanted = PAGE_ROWS.min(limit - rows.len());
+        let mut answer = client
+            .envelope(&format!("{path}?limit={wanted}{filters}{cursor}"))
+            .await?;
+        if let Value::Array(page) = answer["data"].take() {
+            rows.extend(page);
+        }
+
+        cursor = parameter("cursor", answer["meta"]["pagination"]["cursor"].as_str());
+        if cursor.is_empty() || rows.len() >= limit {
+            let has_more = !cursor.is_empty() || rows.len() > limit;
+            rows.truncate(limit);
+            let now = output::timestamp(&answer["meta"]["timestamp"])
+                .unwrap_or_else(system_clock::own_time);
+            return Ok(Listing {
+                rows,
+                has_more,
+                now,
+            });
+        }
+    }
+}
+
+pub(crate) fn parameter(name: &str, value: Option<&str>) -> String {
+    let value = value.map(str::trim).filter(|value| !value.is_empty());
+    value
+        .map(|value| format!("&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)))
+        .unwrap_or_default()
+}
+
+pub(crate) async fn run(command: ListCommand) -> Result<(), RunError> {
+    let selected = match &command {
+        ListCommand::Tasks { selection, .. } | ListCommand::Failures { selection, .. } => {
+            selection.fields()?
+        }
+        _ => Vec::new(),
+    };
+
+    let (name, columns, [search, status, capability], options) = match command {
+        ListCommand::Agents {
+            search,
+            status,
+            capability,
+            options,
+        } => (
+            "agents",
+            AGENTS,
+            [search, status, capability],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
+        ListCommand::Tasks {
+            user,
+            status,
+            capability,
+            options,
+            ..
+        } => ("tasks", TASKS, [user, status, capability], options),
+        ListCommand::Failures { options, .. } => {
+            ("failures", FAILURES, [None, None, None], options)
+        }
+        ListCommand::Rules(options) => (
+            "rules",
+            rules::COLUMNS,
+            [None, None, None],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
+        ListCommand::Schedules {
+            search,
+            status,
+            options,
+        } => (
+            "schedules",
+            schedules::COLUMNS,
+            [search, status, None],
+            options,
+        ),
+        ListCommand::Connections { search, options } => {
+            ("connections", CONNECTIONS, [search, None, None], options)
+        }
+        ListCommand::Messages { status, options } => {
+            ("messages", MESSAGES, [None, status, None], options)
+        }
+        ListCommand::Instances { search, options } => (
+            "instances",
+            INSTANCES,
+            [search, None, None],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
+        ListCommand::Storage(options) => (
+            "storage",
+            STORAGE,
+            [None, None, None],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
+        ListCommand::Keys(options) => ("keys", KEYS, [None, None, None], options),
+    };
+
+    let filters = [
+        ("q", search),
+        (
+            "status",
+            status.map(|status| status.trim().to_lowercase().replace(['-', ' '], "_")),
+        ),
+        ("capability", capability),
+    ];
+    let filters: String = filters
+        .iter()
+        .chain(&selected)
+        .map(|(name, value)| parameter(name, value.as_deref()))
+        .collect();
+    show(name, columns, filters, options).await
+}
+
+/// Prints the list at this path below `/api/v1/admin`.
+pub(crate) async fn show(
+    path: &str,
+    columns: &[Column],
+    filters: String,
+    AgentOptions { agent, options }: AgentOptions,
+) -> Result<(), RunError> {
+    let name = path.rsplit('/').next().unwrap_or(path).replace('-', " ");
+    let filters = filters + &parameter("agent_id", agent.map(|agent| agent.to_string()).as_deref());
+    let limit = if options.all {
+        usize::MAX
+    } else {
+        options.limit as usize
+    };
+
+    let Listing {
+        rows,
+        has_more,
+        now,
+    } = fetch(&options.server.client()?, path, &filters, limit).await?;
+    if options.json {
+        print(&output::json_array(rows));
+    } else if rows.is_empty() {
+        output::note(&format!(
+            "No {name}{}.",
+            if filters.is_empty() { "" } else { " match" }
+        ));
+    } else {
+        print(&output::table(columns, &rows, now));
+    }
+
+    if has_more {
+        let is_by_age = !matches!(
+            path,
+            "instances" | "storage" | "rules" | "schedules" | "failures"
+        );
+        let which = if is_by_age { "newest" } else { "first" };
+        output::note(&format!(
+            "Showing the {which} {limit}. Use --limit N or --all to show more."
+        ));
+    }
+
+    Ok(())
+}

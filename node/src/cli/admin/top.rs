@@ -1,0 +1,147 @@
+//! `muster top`: the fleet's totals, queues and stuck tasks, redrawn in a terminal and printed once
+//! elsewhere.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use muster_agents::http_client::{HttpClient, RequestError};
+use serde_json::Value;
+
+use super::lists::{self, Listing};
+use crate::cli::common::output;
+use crate::cli::common::output::Column;
+use crate::cli::common::output::Format::{Age, Text};
+use crate::cli::{RunError, Server, asked_to_stop, print};
+
+/// Rows of each table, so that everything fits into 24 lines.
+const ROWS: usize = 5;
+const QUEUES_MAX: usize = 1_000;
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
+
+const QUEUES: &[Column] = &[
+    ("QUEUE", "/capability", Text),
+    ("WAITING", "/waiting", Text),
+    ("RUNNING", "/running", Text),
+    ("OLDEST", "/oldest_at", Age),
+    ("WORKERS", "/workers", Text),
+    ("FREE SLOTS", "/free_slots", Text),
+    ("NAMES", "/worker_names", Text),
+];
+
+#[derive(Args)]
+pub(crate) struct TopArguments {
+    /// The number of seconds between updates.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    interval: u64,
+    /// Print one snapshot and exit, even in a terminal.
+    #[arg(long)]
+    once: bool,
+    /// Print a JSON array with one snapshot.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(crate) async fn run(arguments: TopArguments) -> Result<(), RunError> {
+    let client = arguments.server.client()?;
+    if arguments.json {
+        let (totals, queues) = snapshot(&client).await?;
+        let mut totals = totals.as_object().cloned().unwrap_or_default();
+        totals.insert("queues".into(), queues.rows.into());
+        print(&output::json_array(vec![totals.into()]));
+        return Ok(());
+    }
+
+    let first = screen(&client).await?;
+    if arguments.once || !std::io::stdout().is_terminal() {
+        print(&first);
+        return Ok(());
+    }
+
+    tokio::select! {
+        ended = Box::pin(redraw(&client, first, arguments.interval)) => ended,
+        () = asked_to_stop() => Ok(()),
+    }
+}
+
+async fn redraw(client: &HttpClient, mut shown: String, interval: u64) -> Result<(), RunError> {
+    while output::write(&format!(
+        "{CLEAR_SCREEN}{shown}\n\nUpdated every {interval}s; Ctrl-C exits.\n"
+    )) {
+        tokio::time::sleep(Duration::from_secs(interval)).await;
+        shown = match screen(client).await {
+            Err(error) if error.is_transient() => output::printable(&format!("{error}; retrying")),
+            screen => screen?,
+        };
+    }
+    Ok(())
+}
+
+/// The totals, and the queues with the longest first.
+async fn snapshot(client: &HttpClient) -> Result<(Value, Listing), RequestError> {
+    let totals = client.envelope("/api/v1/admin/overview").await?["data"].take();
+    let mut queues = lists::fetch(client, "queues", "", QUEUES_MAX).await?;
+    queues
+        .rows
+        .sort_by_key(|queue| std::cmp::Reverse(queue["waiting"].as_u64()));
+    Ok((totals, queues))
+}
+
+async fn screen(client: &HttpClient) -> Result<String, RequestError> {
+    let (totals, mut queues) = snapshot(client).await?;
+    let count = |name: &str| totals[name].as_i64().unwrap_or(0);
+    let mut lines = vec![
+        format!(
+            "Agents       {} of {} online",
+            count("agents_online"),
+            count("agents")
+        ),
+        format!("Connections  {}", count("connections")),
+        format!(
+            "Tasks        {} pending, {} in progress, {} stuck",
+            count("tasks_pending"),
+            count("tasks_in_progress"),
+            count("tasks_stuck")
+        ),
+        format!(
+            "Queues       {} waiting, oldest {}",
+            count("tasks_waiting"),
+            output::duration(count("queue_age_ms"))
+        ),
+        format!(
+            "Parked       {} waiting for input, tasks or time",
+            count("tasks_parked")
+        ),
+        format!(
+            "Messages     {} waiting, {} dead letters",
+            count("messages_waiting"),
+            count("dead_letters")
+        ),
+        format!("Webhooks     {} due", count("webhooks_due")),
+    ];
+
+    queues.rows.truncate(ROWS);
+    if !queues.rows.is_empty() {
+        lines.push(format!(
+            "\n{}",
+            output::table(QUEUES, &queues.rows, queues.now)
+        ));
+    }
+
+    for (figure, filter) in [
+        ("tasks_stuck", "&status=stuck"),
+        ("tasks_parked", "&status=parked"),
+    ] {
+        if count(figure) > 0 {
+            let tasks = lists::fetch(client, "tasks", filter, ROWS).await?;
+            lines.push(format!(
+                "\n{}",
+                output::table(lists::TASKS, &tasks.rows, tasks.now)
+            ));
+        }
+    }
+
+    Ok(lines.join("\n"))
+}

@@ -1,0 +1,52 @@
+//! The connection of the commands that act as the agent of `MUSTER_CLIENT_KEY`.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use muster_agents::http_client::{HttpClient, RequestError};
+use muster_agents::settings;
+
+use crate::cli::{RunError, bare_token, roots};
+
+#[derive(Args)]
+pub(crate) struct AgentServer {
+    /// The URL of the node. Default: MUSTER_URL from the environment or from ./.env.
+    #[arg(long)]
+    url: Option<String>,
+    /// A PEM file with the CA certificates to trust. Default: the system's certificates.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+}
+
+impl AgentServer {
+    pub(crate) fn client(&self) -> Result<HttpClient, RunError> {
+        as_client(self.url.clone(), self.ca.as_deref())
+    }
+}
+
+pub(crate) fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
+    let url = url.unwrap_or_else(settings::url);
+    let key = settings::key("MUSTER_CLIENT_KEY")?;
+    Ok(HttpClient::new(&url, bare_token(key), roots(&url, ca)?).waiting())
+}
+
+/// Replaces the usual advice, which is about `--token`.
+pub(crate) fn with_advice(error: RequestError) -> RunError {
+    let advice = match &error {
+        RequestError::Refused {
+            status: 401 | 403, ..
+        } => {
+            "Set MUSTER_CLIENT_KEY to an agent key that is allowed to perform this operation. Check \
+             that the key has the required scope."
+        }
+        RequestError::Refused {
+            status: 404,
+            message,
+        } if message.starts_with("NOT_FOUND") => {
+            "Check the id or DID. To list the agents that your MUSTER_CLIENT_KEY can see, run `muster \
+             discover`."
+        }
+        _ => return error.into(),
+    };
+    format!("{error}\n{advice}").into()
+}

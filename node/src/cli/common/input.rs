@@ -1,0 +1,58 @@
+//! Reads the values that several commands take: tags, amounts, JSON, and text from a file or a
+//! pipe.
+
+use std::io::{self, Read};
+
+use muster_protocol::base::amount::{Amount, InvalidAmount};
+use muster_protocol::base::charset;
+use muster_protocol::tasks::record::tags::Tags;
+use serde_json::{Map, Value};
+
+/// Joins the lists of a repeated option such as `--tag a=1,b=2 --tag c=3`.
+pub(crate) fn tags_of(
+    option: &'static str,
+    lists: &[String],
+) -> Result<Map<String, Value>, String> {
+    let mut all = Map::new();
+    for list in lists {
+        let tags = Tags::parse(list, option).map_err(|refusal| refusal.sentence().to_owned())?;
+        for (name, value) in tags.iter() {
+            if all.insert(name.to_owned(), Value::from(value)).is_some() {
+                return Err(format!(
+                    "{option}: the same name appears twice. Specify each name only once."
+                ));
+            }
+        }
+    }
+
+    Ok(all)
+}
+
+pub(crate) fn amount(text: &str) -> Result<Amount, InvalidAmount> {
+    Amount::parse(text.trim())
+}
+
+pub(crate) fn json(text: &str) -> Result<Value, serde_json::Error> {
+    serde_json::from_str(charset::without_mark(text))
+}
+
+pub(crate) fn read_text(mut source: impl Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    source.read_to_end(&mut bytes)?;
+    let text = charset::decode(&bytes, None).into_owned();
+    if text.contains('\0') && std::str::from_utf8(&bytes).is_err() {
+        return Err(io::Error::other(
+            "the input is not text in a known encoding; save it as UTF-8",
+        ));
+    }
+    Ok(text)
+}
+
+/// The text of an argument, or standard input if it is `-`.
+pub(crate) fn text_or_stdin(text: &str) -> io::Result<String> {
+    if text == "-" {
+        read_text(io::stdin())
+    } else {
+        Ok(charset::without_mark(text).to_owned())
+    }
+}

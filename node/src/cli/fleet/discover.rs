@@ -1,0 +1,108 @@
+//! `muster discover`: finds agents as another agent does.
+
+use clap::Args;
+use muster_protocol::base::amount::Amount;
+
+use crate::cli::admin::lists;
+use crate::cli::admin::lists::{Listing, parameter};
+use crate::cli::common::as_agent::{AgentServer, with_advice};
+use crate::cli::common::output;
+use crate::cli::common::output::Column;
+use crate::cli::common::output::Format::Text;
+use crate::cli::{RunError, print};
+
+const PATH: &str = "/api/v1/agents/discover";
+
+const COLUMNS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("STATUS", "/status", Text),
+    ("PRICE", "/base_price", Text),
+    ("REPUTATION", "/reputation", Text),
+    ("DID", "/did", Text),
+    ("CAPABILITIES", "/capabilities", Text),
+];
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    /// Include only agents with this capability.
+    capability: Option<String>,
+    /// Include only connected agents. Busy and away agents count as connected.
+    #[arg(long, conflicts_with = "status")]
+    online: bool,
+    /// Include only agents with this availability.
+    #[arg(long, value_parser = ["online", "offline", "busy", "away", "any"])]
+    status: Option<String>,
+    /// The minimum base price.
+    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::amount)]
+    min_price: Option<Amount>,
+    /// The maximum base price.
+    #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::amount)]
+    max_price: Option<Amount>,
+    /// The minimum reputation, from 0 to 5.
+    #[arg(long, value_name = "NUMBER")]
+    min_reputation: Option<f64>,
+    /// The sort order. Online agents are always listed first.
+    #[arg(long, default_value = "reputation", value_parser = ["reputation", "price", "name"])]
+    sort_by: String,
+    /// The maximum number of rows to show.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Print the result as a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: AgentServer,
+}
+
+pub(crate) async fn run(arguments: Arguments) -> Result<(), RunError> {
+    let client = arguments.server.client()?;
+    let limit = arguments.limit as usize;
+    let filters = [
+        ("capability", arguments.capability),
+        ("online_only", arguments.online.then(|| "true".to_owned())),
+        ("status", arguments.status),
+        (
+            "min_price",
+            arguments.min_price.map(|price| price.to_string()),
+        ),
+        (
+            "max_price",
+            arguments.max_price.map(|price| price.to_string()),
+        ),
+        (
+            "min_reputation",
+            arguments
+                .min_reputation
+                .map(|reputation| reputation.to_string()),
+        ),
+        ("sort_by", Some(arguments.sort_by)),
+    ];
+
+    let filters: String = filters
+        .iter()
+        .map(|(name, value)| parameter(name, value.as_deref()))
+        .collect();
+    let Listing {
+        rows,
+        has_more,
+        now,
+    } = lists::fetch_from(&client, PATH, &filters, limit)
+        .await
+        .map_err(with_advice)?;
+
+    if arguments.json {
+        print(&output::json_array(rows));
+    } else if rows.is_empty() {
+        output::note("No agents match.");
+    } else {
+        print(&output::table(COLUMNS, &rows, now));
+    }
+
+    if has_more {
+        output::note(&format!(
+            "Showing the first {limit}. Use --limit N to show more."
+        ));
+    }
+    Ok(())
+}

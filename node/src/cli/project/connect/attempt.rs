@@ -1,0 +1,386 @@
+//! One claim: reads the history, calls the server, and writes its response to the task. The worker
+//! drops this when the task is cancelled or the claim is lost, which closes the request.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use http::Uri;
+use http::header::{HeaderMap, HeaderValue};
+use http_body_util::BodyExt;
+use muster_agents::Error;
+use muster_agents::connector::{ResponseBody, with_causes};
+use muster_agents::worker::RawClaim;
+use muster_protocol::base::json::Json;
+use muster_protocol::doors::a2a::decoder::{cancellation, remote_task};
+use muster_protocol::doors::history::Turn;
+use muster_protocol::doors::object::Object;
+use muster_protocol::doors::relay::response::ResponseReader;
+use muster_protocol::doors::relay::{Claimed, Failure, Outcome, chunks};
+use muster_protocol::doors::responses::decoder::{
+    refuses_encrypted_reasoning, without_encrypted_reasoning,
+};
+use muster_protocol::doors::tokens::used_tokens;
+use muster_protocol::doors::{a2a, ag_ui, ai_sdk, openai, responses};
+use muster_protocol::streams::part::Part;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::{Protocol, Relay};
+use crate::cli::common::output;
+
+/// Reads of the response whose parts wait to be sent. Beyond that the server has to wait.
+const UNSENT_MAX: usize = 256;
+/// The deltas of this time share a chunk, which keeps a stream within the lowest default rate.
+const JOIN_FOR: Duration = Duration::from_millis(10);
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// For what goes on after the attempt.
+const LINGER: Duration = Duration::from_secs(30);
+/// A user's name may have any character, and a header's value may not.
+const NOT_IN_HEADER: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
+
+struct Attempt {
+    relay: Arc<Relay>,
+    claim: RawClaim,
+    /// The A2A server's task, while it has to be told of a cancellation.
+    remote_task: Option<String>,
+}
+
+/// Returns the task's output if it is completed.
+pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Json>, Error> {
+    let mut attempt = Attempt {
+        relay,
+        claim,
+        remote_task: None,
+    };
+    let outcome = Box::pin(attempt.outcome())
+        .await
+        .unwrap_or_else(Outcome::Failed);
+    attempt.remote_task = None;
+
+    let failure = match outcome {
+        Outcome::Completed(output) => return Ok(output),
+        Outcome::AfterTools | Outcome::NotStreamed => return Ok(None),
+        Outcome::Asking(questions) => attempt
+            .send("release", Object::default().with("questions", &questions))
+            .await
+            .err(),
+        Outcome::Failed(failure) => Some(failure),
+    };
+    if let Some(failure) = failure {
+        let claim = &attempt.claim;
+        let url = &attempt.relay.server.url;
+        output::note(&format!(
+            "task {} failed in attempt {} at {}{}: {}",
+            output::text(&claim.task()["id"]),
+            claim.attempt(),
+            url.host().unwrap_or_default(),
+            url.path(),
+            output::printable(&failure.message)
+        ));
+
+        attempt
+            .send("fail", failure.fields())
+            .await
+            .map_err(|_| Error::fatal(&failure.message))?;
+    }
+
+    attempt.claim.forget().await
+}
+
+fn refused(error: Error) -> Failure {
+    Failure {
+        retry: error.is_retryable(),
+        ..Failure::lasting(error.code().unwrap_or("failed"), error.to_string())
+    }
+}
+
+fn silent(idle: Duration) -> Failure {
+    let seconds = idle.as_secs();
+    Failure::transient(format!(
+        "the server has sent nothing for {seconds} s. If your server needs more time to respond, run \
+         `muster connect` with a higher --idle-timeout"
+    ))
+}
+
+impl Attempt {
+    async fn outcome(&mut self) -> Result<Outcome, Failure> {
+        let mut requests = 0_u16;
+        loop {
+            let claimed = self.claimed().await?;
+            self.remote_task = claimed.turn.parts.iter().rev().find_map(remote_task);
+            let outcome = self.request(&claimed, requests == 0).await?;
+            requests = requests.saturating_add(1);
+            match outcome {
+                Outcome::AfterTools if requests < self.relay.steps => {}
+                Outcome::NotStreamed if requests == 1 => {}
+                Outcome::NotStreamed => tokio::time::sleep(POLL_EVERY).await,
+                Outcome::Asking(questions) => {
+                    return Ok(Outcome::Asking(claimed.with_unique_ids(questions)));
+                }
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
+    async fn claimed(&self) -> Result<Claimed, Failure> {
+        let task = self.claim.task();
+        let mut earlier = self
+            .claim
+            .last_turns(self.relay.history)
+            .await
+            .map_err(refused)?;
+        let turn: Turn = earlier.pop().ok_or_else(|| {
+            Failure::transient(
+                "`muster connect` requested the task's input, but Muster returned an empty response",
+            )
+        })?;
+
+        let thread = task["conversation_id"]
+            .as_str()
+            .map_or_else(|| turn.id.to_string(), str::to_owned);
+        Ok(Claimed {
+            earlier,
+            turn,
+            thread,
+            attempt: self.claim.attempt(),
+            is_of_end_user: !task["external_client"].is_null(),
+            end_user_fields: self.relay.end_user_fields.clone(),
+        })
+    }
+
+    fn headers(&self, is_streamed: bool) -> HeaderMap {
+        let task = self.claim.task();
+        let told = [
+            ("muster-task", task["id"].as_str().map(str::to_owned)),
+            ("muster-attempt", Some(self.claim.attempt().to_string())),
+            (
+                "muster-end-user",
+                task["external_client"]
+                    .as_str()
+                    .map(|user| utf8_percent_encode(user, NOT_IN_HEADER).to_string()),
+            ),
+            (
+                "traceparent",
+                task["metadata"]["traceparent"].as_str().map(str::to_owned),
+            ),
+            (
+                "a2a-version",
+                (self.relay.protocol == Protocol::A2a).then(|| a2a::VERSION.into()),
+            ),
+            ("accept", is_streamed.then(|| "text/event-stream".into())),
+        ];
+
+        told.into_iter()
+            .filter_map(|(name, value)| {
+                Some((
+                    http::HeaderName::from_static(name),
+                    HeaderValue::try_from(value?).ok()?,
+                ))
+            })
+            .collect()
+    }
+
+    async fn request(&mut self, claimed: &Claimed, is_first: bool) -> Result<Outcome, Failure> {
+        let Relay {
+            server,
+            protocol,
+            model,
+            ..
+        } = &*self.relay;
+        let (url, (body, decoder)) = match protocol {
+            Protocol::AiSdk => (server.url.clone(), ai_sdk::decoder::exchange(claimed)),
+            Protocol::AgUi => (server.url.clone(), ag_ui::decoder::exchange(claimed)),
+            Protocol::Openai | Protocol::Responses => {
+                self.claim
+                    .acquire(serde_json::json!({ "requests": 1 }))
+                    .await
+                    .map_err(refused)?;
+                let model = model
+                    .as_deref()
+                    .or(self.claim.task()["capability"].as_str())
+                    .unwrap_or_default();
+
+                if *protocol == Protocol::Openai {
+                    (
+                        server.model_url("/chat/completions"),
+                        openai::decoder::exchange(claimed, model),
+                    )
+                } else {
+                    (
+                        server.model_url("/responses"),
+                        responses::decoder::exchange(claimed, model),
+                    )
+                }
+            }
+            Protocol::A2a => {
+                let (url, interface) = Box::pin(server.a2a()).await?;
+                (
+                    url.clone(),
+                    a2a::decoder::exchange(claimed, interface, is_first),
+                )
+            }
+        };
+
+        let headers = self.headers(decoder.is_streamed());
+        let idle = self.relay.idle_timeout;
+        let posted = timeout(idle, Box::pin(self.post(url, &headers, &body))).await;
+        let response = posted.map_err(|_| silent(idle))??;
+        let (sender, unsent) = mpsc::channel(UNSENT_MAX);
+        let reading =
+            async { Ok(read(response, ResponseReader::new(decoder), idle, sender).await) };
+        Ok(tokio::try_join!(reading, self.write(unsent))?.0)
+    }
+
+    async fn post(
+        &self,
+        url: Uri,
+        headers: &HeaderMap,
+        body: &Object,
+    ) -> Result<ResponseBody, Failure> {
+        let Relay {
+            server,
+            protocol,
+            refuses_encryption,
+            ..
+        } = &*self.relay;
+        if !refuses_encryption.load(Ordering::Relaxed) {
+            match server.post(url.clone(), headers, body).await {
+                Err(failure)
+                    if *protocol == Protocol::Responses
+                        && refuses_encrypted_reasoning(&failure) => {}
+                posted => return posted,
+            }
+        }
+
+        let response = server
+            .post(url, headers, &without_encrypted_reasoning(body))
+            .await?;
+        refuses_encryption.store(true, Ordering::Relaxed);
+        Ok(response)
+    }
+
+    /// One chunk is in flight at a time, so that sending it again cannot reorder them.
+    async fn write(&mut self, mut unsent: mpsc::Receiver<Vec<Part>>) -> Result<(), Failure> {
+        let mut reads = Vec::new();
+        while unsent.recv_many(&mut reads, UNSENT_MAX).await > 0 {
+            let next = tokio::time::sleep(JOIN_FOR);
+            let has_deltas = reads.iter().flatten().any(|part| part.text.is_some());
+            self.remote_task = reads
+                .iter()
+                .flatten()
+                .find_map(remote_task)
+                .or(self.remote_task.take());
+
+            for used in reads
+                .iter()
+                .flatten()
+                .filter_map(used_tokens)
+                .collect::<Vec<_>>()
+            {
+                self.claim.report(used).await.map_err(refused)?;
+            }
+
+            for chunk in chunks(reads.drain(..).flatten()) {
+                self.send(
+                    "stream_chunk",
+                    chunk.with("idempotency_key", &self.claim.next_key()),
+                )
+                .await?;
+            }
+
+            if has_deltas && !unsent.is_closed() {
+                next.await;
+            }
+        }
+
+        Ok(())
+    }
+
+    async fn send(&self, action: &str, fields: Object) -> Result<(), Failure> {
+        let payload = fields
+            .with("task_id", &self.claim.task()["id"])
+            .with("attempt", &self.claim.attempt());
+        self.claim
+            .send(
+                action,
+                String::from_utf8(payload.encode()).unwrap_or_default(),
+            )
+            .await
+            .map_err(refused)
+    }
+}
+
+async fn read(
+    mut response: ResponseBody,
+    mut reader: ResponseReader,
+    idle: Duration,
+    unsent: mpsc::Sender<Vec<Part>>,
+) -> Outcome {
+    let mut parts = Vec::new();
+    let outcome = loop {
+        let frame = match timeout(idle, response.frame()).await {
+            Ok(Some(Ok(frame))) => frame,
+            Ok(None) => break reader.end(&mut parts),
+            Ok(Some(Err(error))) => {
+                let cause = with_causes(&error);
+                break reader.abandon(
+                    Failure::transient(format!("the server's response broke off: {cause}")),
+                    &mut parts,
+                );
+            }
+            Err(_) => break reader.abandon(silent(idle), &mut parts),
+        };
+
+        if let Some(outcome) = reader.push(&frame.into_data().unwrap_or_default(), &mut parts) {
+            break outcome;
+        }
+        let _until_the_writer_fails = unsent.send(std::mem::take(&mut parts)).await;
+    };
+
+    let _until_the_writer_fails = unsent.send(parts).await;
+    // A server may still be storing its result, and would take a closed connection for a stop.
+    if !matches!(outcome, Outcome::Failed(_)) {
+        tokio::spawn(timeout(LINGER, async move {
+            while let Some(Ok(_)) = response.frame().await {}
+        }));
+    }
+
+    outcome
+}
+
+impl Drop for Attempt {
+    /// An A2A task outlives its request. It is cancelled if Muster's has ended, and left to the
+    /// next attempt otherwise.
+    fn drop(&mut self) {
+        let Some(remote) = self.remote_task.take() else {
+            return;
+        };
+
+        let relay = self.relay.clone();
+        let claim = self.claim.clone();
+        let headers = self.headers(false);
+        let cancel = async move {
+            claim
+                .read_task()
+                .await
+                .ok()
+                .filter(|task| task["status"] == "cancelled" || task["status"] == "failed")?;
+            let posting = async {
+                let (url, interface) = relay.server.a2a().await?;
+                relay
+                    .server
+                    .post(url.clone(), &headers, &cancellation(&remote, interface))
+                    .await
+            };
+
+            let why = posting.await.err()?.message;
+            output::note(&output::printable(&format!(
+                "the server's task {remote} was not cancelled: {why}"
+            )));
+            Some(())
+        };
+        tokio::spawn(timeout(LINGER, Box::pin(cancel)));
+    }
+}

@@ -1,0 +1,206 @@
+//! `muster connect`, the relay: a worker that passes its tasks to an agent's server. It runs beside
+//! that server, so nodes never call an address that a user has chosen.
+//!
+//! # Layout
+//! * `attempt`: one claim; `server`: the requests to the agent's server
+
+mod attempt;
+mod server;
+
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use http::Uri;
+use http::header::{HeaderName, HeaderValue};
+use muster_agents::connector::{Connector, is_http};
+use muster_agents::worker::HandlerOptions;
+use muster_agents::{Worker, settings};
+use muster_protocol::agents::capability::has;
+
+use self::server::Server;
+use crate::cli::{RunError, roots};
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Protocol {
+    /// An AI SDK route, which `useChat` posts to.
+    AiSdk,
+    /// An AG-UI endpoint.
+    AgUi,
+    /// An A2A 1.0 server.
+    A2a,
+    /// OpenAI's Chat Completions API, which llama.cpp, vLLM and Ollama also provide.
+    Openai,
+    /// OpenAI's Responses API, or a server that implements the Open Responses specification.
+    Responses,
+}
+
+#[derive(Args)]
+pub(crate) struct ConnectArguments {
+    /// The URL of your server, such as http://localhost:3000/api/chat.
+    #[arg(value_parser = server_url)]
+    server: Uri,
+    /// The protocol that your server uses.
+    #[arg(long, ignore_case = true)]
+    protocol: Protocol,
+    /// A capability to serve. You can repeat this flag. Default: all capabilities of the agent whose key is in
+    /// MUSTER_KEY.
+    #[arg(long)]
+    capability: Vec<String>,
+    /// Add the capabilities to the agent if it does not have them yet.
+    #[arg(long, requires = "capability")]
+    add: bool,
+    /// The maximum number of concurrent tasks for each capability.
+    #[arg(long, default_value = "10")]
+    slots: NonZero<u16>,
+    /// An HTTP header to send to your server. You can repeat this flag. Pass secrets in the environment variable,
+    /// because other users of the machine can see command arguments.
+    #[arg(
+        long,
+        short = 'H',
+        value_name = "NAME: VALUE",
+        env = "MUSTER_CONNECT_HEADER",
+        hide_env_values = true
+    )]
+    header: Vec<String>,
+    /// The model to request, for the `openai` and `responses` protocols. Default: the name of the capability.
+    #[arg(long)]
+    model: Option<String>,
+    /// For the `ai-sdk` protocol: send a follow-up request after tool results, up to this total number of requests.
+    #[arg(long, default_value = "1")]
+    steps: NonZero<u16>,
+    /// The maximum number of earlier turns to send. System messages are always sent. Default: all turns.
+    #[arg(long, value_name = "TURNS")]
+    history: Option<u32>,
+    /// Fail an attempt if your server sends nothing for this many seconds.
+    #[arg(long, value_name = "SECONDS", default_value = "900")]
+    idle_timeout: NonZero<u32>,
+    /// Forward only these fields of an end user's request to your server, such as tools,max_tokens.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    end_user_fields: Option<Vec<String>>,
+    /// The URL of the Muster node. Default: MUSTER_URL from the environment or from ./.env.
+    #[arg(long)]
+    url: Option<String>,
+    /// A PEM file with the CA certificates to trust for your server. Default: the system's certificates.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+}
+
+fn server_url(text: &str) -> Result<Uri, &'static str> {
+    let text = text.trim();
+    let url = if text.contains("://") {
+        text.parse()
+    } else {
+        format!("http://{text}").parse()
+    };
+    let url: Uri = url
+        .ok()
+        .filter(is_http)
+        .ok_or("must be an http:// or https:// URL")?;
+    let has_password = url
+        .authority()
+        .is_some_and(|authority| authority.as_str().contains('@'));
+    if has_password {
+        Err("the URL must not contain a credential. Pass the credential with --header.")
+    } else {
+        Ok(url)
+    }
+}
+
+/// The error does not repeat the header, which may hold a secret.
+fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
+    let read =
+        |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
+    text.split_once([':', '='])
+        .and_then(read)
+        .ok_or("a header is malformed: write --header as 'Name: value'")
+}
+
+struct Relay {
+    server: Server,
+    protocol: Protocol,
+    model: Option<String>,
+    steps: u16,
+    history: Option<u32>,
+    idle_timeout: Duration,
+    end_user_fields: Option<Vec<String>>,
+    /// Whether the Responses server takes a request only if that does not ask for encrypted reasoning.
+    refuses_encryption: AtomicBool,
+}
+
+pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
+    let ConnectArguments {
+        server,
+        protocol,
+        capability,
+        add,
+        slots,
+        header: headers,
+        model,
+        steps,
+        history,
+        idle_timeout,
+        end_user_fields,
+        url,
+        ca,
+    } = arguments;
+
+    let headers = headers
+        .iter()
+        .filter(|text| !text.is_empty())
+        .map(|text| header(text))
+        .collect::<Result<_, _>>()?;
+    let connector = Connector::new(roots(&server.to_string(), ca.as_deref())?).waiting();
+    let server = Server::new(server, headers, connector);
+    let relay = Arc::new(Relay {
+        refuses_encryption: AtomicBool::new(false),
+        server,
+        protocol,
+        model,
+        steps: steps.get(),
+        history,
+        idle_timeout: Duration::from_secs(idle_timeout.get().into()),
+        end_user_fields: end_user_fields
+            .map(|names| names.iter().map(|name| name.trim().to_owned()).collect()),
+    });
+
+    let mut worker = Worker::new(
+        &url.unwrap_or_else(settings::url),
+        &settings::key("MUSTER_KEY")?,
+    )?;
+    let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;
+    if let Some(lacking) = capability.iter().find(|wanted| !add && !has(&own, wanted)) {
+        return Err(format!(
+            "MUSTER_KEY belongs to an agent that lacks the capability \"{lacking}\". Check the \
+             name, or add the capability with --add."
+        )
+        .into());
+    }
+
+    let served = if capability.is_empty() {
+        own
+    } else {
+        capability
+    };
+    if served.is_empty() {
+        return Err(
+            "MUSTER_KEY belongs to an agent that has no capability. Add a capability with \
+             --capability NAME --add."
+                .into(),
+        );
+    }
+
+    for capability in served {
+        let relay = relay.clone();
+        worker = worker.task_with(
+            &capability,
+            HandlerOptions::slots(slots.get().into()).raw(),
+            move |task| Box::pin(attempt::run(relay.clone(), task.into())),
+        );
+    }
+
+    Ok(worker.run().await?)
+}

@@ -1,0 +1,89 @@
+//! `muster dev`: a node for the project in the current folder, set up and closed to strangers.
+
+use std::path::Path;
+
+use muster_agents::http_client::HttpClient;
+use muster_platform::system_clock;
+use muster_protocol::agents::account::Secret;
+
+use super::init;
+use crate::cli::server::{operator_token, serve};
+use crate::cli::{RunError, Serve, print, roots};
+use crate::config::{self, Config, LogFormat};
+use crate::logging;
+use crate::run::Node;
+
+const FOLDER: &str = ".muster";
+const URL_FILE: &str = "url";
+
+pub(crate) async fn run(mut arguments: Serve) -> Result<(), RunError> {
+    arguments
+        .set
+        .insert(0, ("accounts.open_registration".into(), "false".into()));
+    let has_folder = arguments.data_dir.is_some();
+    let mut config = arguments.load()?;
+    let defaults = Config::default();
+    if !has_folder && config.store.data_dir == defaults.store.data_dir {
+        config.store.data_dir = FOLDER.into();
+    }
+    if config.log.level == defaults.log.level {
+        config.log.level = "warn".into();
+    }
+
+    if config.log.format == LogFormat::Auto {
+        config.log.format = LogFormat::Text;
+    }
+
+    logging::start(&config.log)?;
+    for warning in config::warnings(&config)? {
+        tracing::warn!("{warning}");
+    }
+
+    serve::raise_descriptors();
+    let token = config::operator_token().or_else(|| operator_token::kept(&config.store.data_dir));
+    let token = token.as_deref().and_then(Secret::presented);
+    let token =
+        token.unwrap_or_else(|| Secret::generate_operator(system_clock::environment().random()));
+    let (node, stop) = Box::pin(serve::start(
+        config.clone(),
+        Some(token.reveal().to_owned()),
+    ))
+    .await?;
+
+    if let Err(error) = Box::pin(set_up(&node, &config, token)).await {
+        node.drain().await;
+        return Err(error);
+    }
+    serve::until_stopped(node, stop).await
+}
+
+async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunError> {
+    let folder = &config.store.data_dir;
+    let url = node.local_url();
+    operator_token::keep(&token, folder)?;
+    if folder == Path::new(FOLDER) {
+        std::fs::write(folder.join(URL_FILE), &url)?;
+        std::fs::write(folder.join(".gitignore"), "*\n")?;
+    }
+
+    let roots = roots(&url, config.http.tls_certificate.as_deref())?;
+    let client = HttpClient::new(&url, Some(token.reveal().to_owned()), roots);
+    let report = init::set_up(&client, init::Keep::AnyUsersKeys).await?;
+    print(&format!(
+        "Muster is serving at {url}, with its store in {}.\n{report}",
+        folder.display()
+    ));
+
+    print(&format!("Console: {}", node.console_link(token)));
+    print("Start a worker in this folder, then try it: muster run CAPABILITY TEXT");
+    Ok(())
+}
+
+/// The address and the operator's token of the node that `muster dev` has run in the current
+/// folder.
+pub(crate) fn local_node() -> Option<(String, String)> {
+    let folder = Path::new(FOLDER);
+    std::fs::read_to_string(folder.join(URL_FILE))
+        .ok()
+        .zip(operator_token::kept(folder))
+}

@@ -1,0 +1,148 @@
+//! Sets variables in `./.env`, and keeps all else that is there.
+//!
+//! The file is written in place. A new file in its stead would lose its owner, mode, access list
+//! and other names, and cannot replace a file that is mounted into a container.
+
+mod assignments;
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
+
+use muster_agents::settings::{ENV_FILE, read_env_file, value_in};
+
+use self::assignments::with_variable;
+
+const OWNER_ONLY: u32 = 0o600;
+const OTHERS_MAY_READ: u32 = 0o004;
+
+pub(crate) struct EnvFile {
+    /// The bytes on disk.
+    stored: Vec<u8>,
+    /// The same without a byte order mark, and converted if they are UTF-16.
+    content: Vec<u8>,
+}
+
+impl EnvFile {
+    /// A missing file is empty.
+    pub(crate) fn read() -> io::Result<Self> {
+        if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
+            return Err(named(io::Error::other(
+                "is a folder, but Muster needs to save its keys in a file with that name. Rename the \
+                 folder. If the folder is a Python virtual environment, recreate the environment with \
+                 `python -m venv .venv`.",
+            )));
+        }
+
+        // Reading a named pipe could wait for ever.
+        if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
+            return Err(named(io::Error::other(
+                "is not a regular file, so Muster cannot save its keys there. Run this command in \
+                 another folder.",
+            )));
+        }
+
+        let stored = match fs::read(ENV_FILE) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(named)?,
+        };
+        let content = read_env_file().map_err(named)?;
+        if content.contains(&0) || encoded_like(&stored, &content) != stored {
+            return Err(named(io::Error::other(
+                "has an unknown encoding; save it as UTF-8",
+            )));
+        }
+        Ok(Self { stored, content })
+    }
+
+    pub(crate) fn value(&self, name: &str) -> Option<String> {
+        value_in(&self.content, name).filter(|value| !value.is_empty())
+    }
+
+    pub(crate) fn set(&mut self, variables: &[(&str, String)]) -> io::Result<()> {
+        for (name, value) in variables {
+            self.content = with_variable(&self.content, name, value);
+        }
+
+        let new = encoded_like(&self.stored, &self.content);
+        if new != self.stored {
+            open()
+                .and_then(|file| overwrite(&file, &new))
+                .map_err(named)?;
+            self.stored = new;
+        }
+
+        Ok(())
+    }
+}
+
+/// Fails if the file is there and cannot be written, before a key is issued that would then be
+/// lost.
+pub(crate) fn require_writable() -> io::Result<()> {
+    match OpenOptions::new().write(true).open(ENV_FILE) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(error)),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn is_readable_by_all() -> bool {
+    fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.mode() & OTHERS_MAY_READ != 0)
+}
+
+fn named(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("./{ENV_FILE}: {error}"))
+}
+
+/// `content` with the byte order mark and the encoding of `stored`.
+fn encoded_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
+    let to_utf16 = |bytes_of: fn(u16) -> [u8; 2]| -> Vec<u8> {
+        let text = format!("\u{feff}{}", String::from_utf8_lossy(content));
+        text.encode_utf16().flat_map(bytes_of).collect()
+    };
+    match stored {
+        [0xff, 0xfe, ..] => to_utf16(u16::to_le_bytes),
+        [0xfe, 0xff, ..] => to_utf16(u16::to_be_bytes),
+        [0xef, 0xbb, 0xbf, ..] => [&stored[..3], content].concat(),
+        _ => content.to_vec(),
+    }
+}
+
+/// Only its owner may read a new file, since it holds keys. What root makes belongs to the folder's
+/// owner, whose programs read it.
+fn open() -> io::Result<File> {
+    let is_new = fs::symlink_metadata(ENV_FILE).is_err();
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .create_new(is_new)
+        .truncate(false)
+        .mode(OWNER_ONLY)
+        .open(ENV_FILE)?;
+
+    if is_new && rustix::process::geteuid().is_root() {
+        let folder = fs::metadata(".")?;
+        // Some mounts have one owner for all files, and refuse this.
+        let _refused = fchown(&file, Some(folder.uid()), Some(folder.gid()));
+    }
+    Ok(file)
+}
+
+/// The file grows first, so that a full disk leaves it as it was.
+fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
+    let old_length = file.metadata()?.len();
+    let growth = usize::try_from(old_length)
+        .ok()
+        .and_then(|length| content.get(length..))
+        .unwrap_or_default();
+    if let Err(error) = file
+        .write_all_at(growth, old_length)
+        .and_then(|()| file.sync_all())
+    {
+        file.set_len(old_length)?;
+        return Err(error);
+    }
+
+    file.write_all_at(content, 0)?;
+    file.set_len(content.len() as u64)?;
+    file.sync_all()
+}

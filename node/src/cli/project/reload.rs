@@ -1,0 +1,246 @@
+//! `muster watch`: runs a worker, and restarts it when its source files change.
+//!
+//! It polls the files, because change notifications do not cross many container mounts and network
+//! file systems.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+use crate::cli::common::output;
+use crate::cli::{RunError, asked_to_stop};
+
+const POLL: Duration = Duration::from_millis(400);
+/// The files must stay the same for this long, so that a checkout or a formatter causes only one restart.
+const SETTLE: Duration = Duration::from_millis(100);
+const SETTLE_ROUNDS_MAX: usize = 20;
+/// The libraries give a stopped handler five seconds to unwind.
+const STOP_MAX: Duration = Duration::from_secs(10);
+const ENTRIES_MAX: usize = 100_000;
+const EXTENSIONS: [&str; 11] = [
+    "py", "js", "mjs", "cjs", "jsx", "ts", "mts", "cts", "tsx", "rs", "toml",
+];
+const GENERATED_FOLDERS: [&str; 5] = ["node_modules", "__pycache__", "target", "dist", "build"];
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    sources: Sources,
+    /// The command that starts the worker, such as `python worker.py`.
+    #[arg(required = true, trailing_var_arg = true)]
+    command: Vec<OsString>,
+}
+
+#[derive(Args)]
+struct Sources {
+    /// A folder or file to watch. You can repeat this flag.
+    #[arg(long = "path", value_name = "PATH", default_value = ".")]
+    paths: Vec<PathBuf>,
+    /// Additional file extensions to watch, such as md,json. Python, JavaScript, TypeScript, Rust and TOML files are
+    /// always watched.
+    #[arg(long = "ext", value_name = "LIST", value_delimiter = ',')]
+    extensions: Vec<String>,
+    /// A folder or file to ignore, such as the worker's output folder. You can repeat this flag.
+    #[arg(long = "ignore", value_name = "PATH")]
+    ignored: Vec<PathBuf>,
+}
+
+/// The modification time and size of each watched file.
+type Snapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+
+impl Sources {
+    fn is_watched(&self, path: &Path, is_folder: bool) -> bool {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.starts_with('.') {
+            return name == ".env" && !is_folder;
+        }
+        if is_folder {
+            return !GENERATED_FOLDERS.contains(&&*name) && !path.join("pyvenv.cfg").exists();
+        }
+
+        let extension = path.extension().unwrap_or_default();
+        let added = self
+            .extensions
+            .iter()
+            .map(|given| given.trim().trim_start_matches(['*', '.']));
+        added
+            .chain(EXTENSIONS)
+            .any(|wanted| extension.eq_ignore_ascii_case(wanted))
+    }
+
+    /// Skips files that vanish meanwhile. It does not follow links to folders, which may form a cycle.
+    fn snapshot(&self) -> Result<Snapshot, RunError> {
+        let resolved = |paths: &[PathBuf]| -> Vec<PathBuf> {
+            paths.iter().flat_map(std::fs::canonicalize).collect()
+        };
+        let mut pending = resolved(&self.paths);
+        let ignored = resolved(&self.ignored);
+        let mut files = Snapshot::new();
+        let mut entries = 0;
+
+        while let Some(path) = pending.pop() {
+            let Some(metadata) = path.metadata().ok().filter(|_| !ignored.contains(&path)) else {
+                continue;
+            };
+
+            if metadata.is_file() {
+                files.insert(path, (metadata.modified().ok(), metadata.len()));
+            } else if !path.is_symlink() {
+                for entry in path.read_dir().into_iter().flatten().flatten() {
+                    entries += 1;
+                    let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                    pending
+                        .extend(Some(entry.path()).filter(|path| self.is_watched(path, is_folder)));
+                }
+            }
+
+            if entries > ENTRIES_MAX {
+                return Err(format!(
+                    "there are more than {ENTRIES_MAX} files to check for changes. Use --path or --ignore to watch fewer files."
+                )
+                .into());
+            }
+        }
+
+        Ok(files)
+    }
+
+    /// Waits until a file is added, changed or removed, and returns it.
+    async fn changed_since(&self, before: &Snapshot) -> Result<PathBuf, RunError> {
+        loop {
+            sleep(POLL).await;
+            let now = self.snapshot()?;
+            if let Some(path) = now
+                .keys()
+                .chain(before.keys())
+                .find(|path| now.get(*path) != before.get(*path))
+            {
+                return Ok(path.clone());
+            }
+        }
+    }
+
+    async fn settled(&self) -> Result<Snapshot, RunError> {
+        let mut files = self.snapshot()?;
+        for _ in 0..SETTLE_ROUNDS_MAX {
+            sleep(SETTLE).await;
+            if std::mem::replace(&mut files, self.snapshot()?) == files {
+                break;
+            }
+        }
+        Ok(files)
+    }
+}
+
+/// The command's process group. Dropping it kills whatever is left of it.
+struct Worker {
+    child: Child,
+    group: Pid,
+}
+
+impl Worker {
+    fn start(command: &[OsString]) -> Result<Self, RunError> {
+        let (program, arguments) = command.split_first().ok_or(
+            "the worker's command is missing. For example, run `muster watch -- python worker.py`.",
+        )?;
+        let child = Command::new(program)
+            .args(arguments)
+            .env("MUSTER_DRAIN_SECONDS", "0")
+            // A process group in the background is suspended if it reads the terminal.
+            .stdin(Stdio::null())
+            .process_group(0)
+            .spawn()
+            .map_err(|error| format!("cannot start {}: {error}", Path::new(program).display()))?;
+
+        let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).ok_or(
+            "`muster watch` started the worker, but could not get its process id. Run the command again",
+        )?;
+        Ok(Self { child, group })
+    }
+
+    /// Signals the command before the rest of its group, because a step would fail if its subprocess ended first.
+    async fn terminate(&mut self) {
+        if self.child.id().is_some() {
+            let _gone = kill_process(self.group, Signal::TERM);
+        }
+        let _status = self.child.wait().await;
+        // A wrapper such as a shell may have exited without passing the signal on.
+        let _gone = kill_process_group(self.group, Signal::TERM);
+        while test_kill_process_group(self.group).is_ok() {
+            sleep(SETTLE).await;
+        }
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let _gone = kill_process_group(self.group, Signal::KILL);
+    }
+}
+
+async fn stop(running: &mut Option<Worker>) {
+    if let Some(worker) = running
+        && timeout(STOP_MAX, worker.terminate()).await.is_err()
+    {
+        output::note(&format!(
+            "muster: killing the worker, which did not exit within {} s.",
+            STOP_MAX.as_secs()
+        ));
+    }
+    *running = None;
+}
+
+/// Returns only with an error.
+async fn supervise(
+    Arguments { sources, command }: &Arguments,
+    running: &mut Option<Worker>,
+) -> Result<(), RunError> {
+    loop {
+        let files = sources.settled().await?;
+        let worker = running.insert(Worker::start(command)?);
+        let changed = tokio::select! {
+            changed = sources.changed_since(&files) => changed?,
+            status = worker.child.wait() => {
+                output::note(&format!("muster: the worker ended ({}). Waiting for a file to change.", status?));
+                stop(running).await;
+                sources.changed_since(&files).await?
+            }
+        };
+
+        output::note(&format!(
+            "muster: {} changed. Restarting the worker.",
+            changed.display()
+        ));
+        stop(running).await;
+    }
+}
+
+pub(crate) async fn run(arguments: Arguments) -> Result<(), RunError> {
+    for path in &arguments.sources.paths {
+        path.metadata()
+            .map_err(|error| format!("cannot watch {}: {error}", path.display()))?;
+    }
+
+    // The worker is in its own process group, so it would not notice that the terminal was closed.
+    let mut hangup = signal(SignalKind::hangup())?;
+    let mut running = None;
+    let result = tokio::select! {
+        () = asked_to_stop() => Ok(()),
+        _ = hangup.recv() => Ok(()),
+        result = Box::pin(supervise(&arguments, &mut running)) => result,
+    };
+
+    tokio::select! {
+        () = stop(&mut running) => {}
+        () = asked_to_stop() => {}
+    }
+    result
+}

@@ -1,0 +1,158 @@
+//! `muster backup`, `muster restore` and `muster store mark-restored`.
+
+use std::fs::File;
+use std::path::Path;
+
+use muster_actors::ports::store::Store;
+use muster_actors::ports::store::restores::RestoreStore;
+use muster_platform::error::RunError;
+use muster_store::SqlStore;
+use muster_store::sqlite::folder::STORE;
+use muster_store::sqlite::{backup, inspect};
+
+use super::operator_token;
+use super::store::{DAMAGE_ADVICE, describe};
+use crate::config::{self, Config};
+
+/// What stands for standard output.
+const STANDARD_OUTPUT: &str = "-";
+
+const TO_REPEAT: &str = "All changes made after the backup are undone. Before you let clients reconnect:
+  - revoke the keys and tokens that were revoked after the backup;
+  - suspend the users and agents that were suspended after the backup;
+  - erase again the users, agents, end users, conversations and tasks that were erased after the backup;
+  - cancel the open tasks that ended after the backup, or workers will run them again;
+  - repeat credits, debits and transfers that were made after the backup.";
+
+/// Copies the configured store into a file. Returns the message to print.
+///
+/// Damaged rows make it fail only after the copy is written, since one damaged task must not leave
+/// the others without a backup.
+pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
+    let folder = folder(config)?;
+    if file == Path::new(STANDARD_OUTPUT) {
+        let (mut copy, damage) = scratch_copy(folder)?;
+        std::io::copy(&mut copy, &mut std::io::stdout())?;
+        return require_intact(damage).map(|()| String::new());
+    }
+
+    backup::back_up(folder, file, overwrite).map_err(backup::problem)?;
+    require_intact(damage_in(file)?)?;
+    let bytes = file.metadata()?.len();
+    Ok(format!(
+        "{}: {bytes} bytes, checked. The backup contains all of the store's secrets, so keep it private.",
+        file.display()
+    ))
+}
+
+fn damage_in(file: &Path) -> Result<Option<String>, RunError> {
+    Ok(describe(
+        &inspect::damage(file, true).map_err(backup::problem)?,
+    ))
+}
+
+fn require_intact(damage: Option<String>) -> Result<(), RunError> {
+    match damage {
+        Some(damage) => Err(format!(
+            "the backup was written, but the store has {damage}. {DAMAGE_ADVICE}"
+        )
+        .into()),
+        None => Ok(()),
+    }
+}
+
+/// Makes a backup in the temporary folder, so that it needs no room beside the store. The file is
+/// open and has no name any more, so nothing is left behind if the reader never finishes. Also
+/// returns its damage.
+fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
+    let mut scratch = tempfile::Builder::new();
+    scratch.prefix("muster-backup-");
+
+    // A container may have no writable folder but the store's.
+    let scratch = scratch.tempdir().or_else(|_| scratch.tempdir_in(folder))?;
+    let copy = scratch.path().join("backup.db");
+    backup::back_up(folder, &copy, true).map_err(|error| {
+        format!(
+            "{} (the temporary copy is written to {}; set TMPDIR to use another folder)",
+            backup::problem(error),
+            scratch.path().display()
+        )
+    })?;
+    Ok((File::open(&copy)?, damage_in(&copy)?))
+}
+
+/// Restores a backup into the configured folder. Returns the message to print.
+///
+/// # Errors
+/// The file is not a backup, or a store already exists or is in use.
+pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
+    let folder = folder(config)?;
+    backup::restore(
+        folder,
+        file,
+        overwrite,
+        muster_platform::system_clock::own_time(),
+    )
+    .map_err(backup::problem)?;
+
+    let mut done = format!(
+        "Restored {} into {}. Start the node.\n{TO_REPEAT}",
+        file.display(),
+        folder.display()
+    );
+    if let Some(damage) = damage_in(&folder.join(STORE))? {
+        done = format!("{done}\nThe store has {damage}. {DAMAGE_ADVICE}");
+    }
+
+    let has_own = config::operator_token().is_some_and(|token| !token.trim().is_empty());
+    if has_own || operator_token::is_kept(folder) {
+        return Ok(done);
+    }
+
+    // The store has but its hash, and makes no new one.
+    Ok(format!(
+        "{done}\nThe restored store uses the same operator token as the original store, but the backup \
+         does not contain that token. Keep the file `operator-token` from the original data folder, or \
+         start the node with a new token in MUSTER_ADMIN_TOKEN."
+    ))
+}
+
+/// Makes the next node that starts treat the store as restored.
+pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
+    let store = &config.store;
+    let limits = &config.limits;
+    let opened = match store.postgres() {
+        Some(settings) => Box::pin(SqlStore::postgres_with(&settings, limits)).await,
+        None if store.data_dir.join(STORE).exists() => {
+            SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)
+        }
+        None => {
+            let folder = store.data_dir.display();
+            return Err(format!(
+                "there is no store in {folder}. Set `store.data_dir` to the node's data folder, or set \
+                 `store.url` to its PostgreSQL database"
+            )
+            .into());
+        }
+    };
+
+    let opened = opened.map_err(backup::problem)?;
+    let marked = opened
+        .mark_restored(muster_platform::system_clock::own_time())
+        .await;
+    opened.close().await;
+    marked.map_err(backup::problem)?;
+    crate::cli::print(&format!(
+        "The store is marked as restored. Start the nodes.\n{TO_REPEAT}"
+    ));
+    Ok(())
+}
+
+fn folder(config: &Config) -> Result<&Path, RunError> {
+    if config.store.is_embedded() {
+        return Ok(&config.store.data_dir);
+    }
+    Err("this command supports only the embedded store, but `store.url` is set. For PostgreSQL, use \
+         pg_dump and pg_restore, or base backups with WAL archiving."
+        .into())
+}

@@ -1,0 +1,72 @@
+//! Checks the settings that a balancer depends on, and probes the address that clients use.
+
+use http::Method;
+use muster_agents::http_client::HttpClient;
+use muster_platform::system_clock;
+
+use super::Report;
+use crate::cli::common::advice::advice;
+use crate::cli::common::output;
+use crate::config::Config;
+
+const CHECK: &str = "balancer";
+
+pub(super) fn check_settings(config: &Config, report: &mut Report) {
+    if config.http.allow_plaintext && config.http.trusted_proxies.is_empty() {
+        report.warn(
+            CHECK,
+            "no proxy is trusted, so all clients behind a proxy share the rate limits of one IP address",
+            "Add the load balancer's network to http.trusted_proxies.",
+        );
+    }
+
+    if config.cluster.is_clustered() && config.drain.unready_ms == 0 {
+        report.warn(
+            CHECK,
+            "during shutdown, the node closes its port before a load balancer can stop sending requests",
+            "Set drain.unready_ms to more than the load balancer's health check interval.",
+        );
+    }
+}
+
+pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
+    let asked = system_clock::own_time();
+    let ready = match client.envelope("/ready").await {
+        Ok(ready) => ready,
+        Err(error) => return report.fail(CHECK, &error, advice(&error).unwrap_or_default()),
+    };
+    let answered = system_clock::own_time();
+    report.ok(
+        CHECK,
+        format!(
+            "a node is ready and responded in {} ms",
+            answered.ms_since(asked)
+        ),
+    );
+
+    // `/v1` upgrades before it checks credentials, so the probe needs none.
+    match client.websocket("/v1", None).await {
+        Ok(_socket) => report.ok(CHECK, "WebSocket upgrades succeed"),
+        Err(error) => report.fail(
+            CHECK,
+            format!("a WebSocket upgrade failed: {error}"),
+            "Configure the load balancer to forward the Upgrade and Connection headers over HTTP/1.1.",
+        ),
+    }
+
+    if matches!(
+        client.send_with(Method::GET, "/metrics", &[], None).await,
+        Ok((200, _))
+    ) {
+        report.warn(
+            CHECK,
+            "/metrics is readable without a credential",
+            "If this address is public, set http.metrics_listen or block /metrics at the load balancer.",
+        );
+    }
+
+    if let Some(theirs) = output::timestamp(&ready["meta"]["timestamp"]) {
+        // Any time between request and response agrees with this clock.
+        report.compare_clock("the node", theirs.max(asked).min(answered).ms_since(theirs));
+    }
+}

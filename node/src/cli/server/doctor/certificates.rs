@@ -1,0 +1,115 @@
+//! Checks the HTTP and cluster certificates: matching key, validity period and, in a cluster, the
+//! CA's signature.
+
+use std::path::Path;
+use std::time::Duration;
+
+use muster_platform::error::RunError;
+use muster_platform::system_clock;
+use muster_platform::tls::{certificates, provider, trusted};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{PrivateKeyDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, Error, RootCertStore};
+
+use super::Report;
+use crate::cli::common::output::duration;
+use crate::config::Config;
+
+const CHECK: &str = "certificates";
+const RENEW_MS: i64 = 14 * 86_400_000;
+
+pub(super) fn check(config: &Config, report: &mut Report) {
+    let Config { http, cluster, .. } = config;
+    if http.tls_certificate.is_none() && cluster.certificate.is_none() {
+        return report.skip(CHECK, "TLS is not configured");
+    }
+
+    let pairs = [
+        (
+            &http.tls_certificate,
+            &http.tls_key,
+            None,
+            "Put a new certificate and its key in http.tls_certificate and http.tls_key.",
+        ),
+        (
+            &cluster.certificate,
+            &cluster.key,
+            cluster.ca.as_deref(),
+            "Create a new certificate with `muster cluster cert`, using the folder that contains the \
+             cluster's CA.",
+        ),
+    ];
+
+    for (certificate, key, ca, advice) in pairs {
+        let (Some(certificate), Some(key)) = (certificate, key) else {
+            continue;
+        };
+
+        let name = certificate.display();
+        match remaining_ms(certificate, key, ca) {
+            Ok(ms @ ..0) => report.fail(
+                CHECK,
+                format!("{name} expired {} ago", duration(-ms)),
+                advice,
+            ),
+            Ok(ms @ 0..RENEW_MS) => {
+                report.warn(CHECK, format!("{name} expires in {}", duration(ms)), advice)
+            }
+            Ok(ms) => report.ok(
+                CHECK,
+                format!("{name} matches its key and expires in {}", duration(ms)),
+            ),
+            Err(error) => report.fail(CHECK, error, advice),
+        }
+    }
+}
+
+/// Time until an otherwise usable certificate expires; negative once it has.
+fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64, RunError> {
+    let name = certificate.display();
+    let provider = provider();
+    let chain = certificates(certificate)?;
+    let secret =
+        PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
+    let pair = CertifiedKey::from_der(chain, secret, &provider).map_err(|error| {
+        format!(
+            "the certificate {name} does not match the private key in {}: {error}",
+            key.display()
+        )
+    })?;
+
+    let leaf = ParsedCertificate::try_from(pair.end_entity_cert()?)?;
+    let roots = ca.map_or_else(|| Ok(RootCertStore::empty()), trusted)?;
+    let verify_at = |ms: u64| {
+        let time = UnixTime::since_unix_epoch(Duration::from_millis(ms));
+        let algorithms = provider.signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &pair.cert[1..], time, algorithms)
+    };
+
+    // rustls exposes the expiry date only in this error, and checks dates before the issuer.
+    let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
+        verify_at(u64::MAX)
+    else {
+        return Err(
+            format!("cannot read the start and expiry dates of the certificate {name}").into(),
+        );
+    };
+
+    let now = system_clock::own_time();
+    let remaining_ms = i64::try_from(not_after.as_secs())? * 1_000 - now.unix_ms();
+    match verify_at(now.unix_ms_unsigned()) {
+        Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => Err(
+            format!("the certificate {name} is not valid yet, according to this machine's clock")
+                .into(),
+        ),
+        Err(error) if ca.is_some() && remaining_ms >= 0 => Err(format!(
+            "the certificate {name} could not be verified with the CA certificate in `cluster.ca`: \
+                 {error}"
+        )
+        .into()),
+        _ => Ok(remaining_ms),
+    }
+}

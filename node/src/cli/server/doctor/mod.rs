@@ -1,0 +1,274 @@
+//! `muster doctor`: checks this machine and a configuration. It leaves nothing changed, and
+//! contacts only the configured database and bucket, and the address given with `--url`.
+
+mod balancer;
+mod certificates;
+mod store;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use muster_platform::system_clock;
+use rustix::process::{Resource, getrlimit};
+use serde_json::json;
+
+use crate::cli::common::output;
+use crate::cli::{RunError, Serve, Server, print};
+use crate::config::{self, Config, OPEN_REGISTRATION};
+use crate::http::places::{SPARE_DESCRIPTORS, connections_within};
+use crate::outbound::bucket::S3Bucket;
+
+/// Clock differences below this are within the error of one measurement.
+const SKEW_WARN_MS: i64 = 2_000;
+/// Stream tickets and default leases last this long.
+const SKEW_FAIL_MS: i64 = 60_000;
+/// The start of 2026. An earlier time predates this program, so the clock was never set.
+const EARLIEST_MS: i64 = 1_767_225_600_000;
+
+#[derive(Args)]
+pub(crate) struct DoctorArguments {
+    #[command(flatten)]
+    settings: Serve,
+    /// Also test the URL that clients connect to, which can be a load balancer or a node.
+    #[arg(long, env = "MUSTER_URL")]
+    url: Option<String>,
+    /// A PEM file with the CA certificates to trust for --url.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+    /// Print the result as a JSON array.
+    #[arg(long)]
+    json: bool,
+}
+
+struct Finding {
+    check: &'static str,
+    status: &'static str,
+    detail: String,
+    advice: Option<String>,
+}
+
+#[derive(Default)]
+struct Report(Vec<Finding>);
+
+impl Report {
+    fn add(
+        &mut self,
+        check: &'static str,
+        status: &'static str,
+        detail: impl ToString,
+        advice: Option<&str>,
+    ) {
+        self.0.push(Finding {
+            check,
+            status,
+            detail: detail.to_string(),
+            advice: advice.map(str::to_owned),
+        });
+    }
+
+    fn ok(&mut self, check: &'static str, detail: impl ToString) {
+        self.add(check, "ok", detail, None);
+    }
+
+    fn skip(&mut self, check: &'static str, detail: &str) {
+        self.add(check, "skip", detail, None);
+    }
+
+    fn warn(&mut self, check: &'static str, detail: impl ToString, advice: &str) {
+        self.add(check, "warn", detail, Some(advice));
+    }
+
+    fn fail(&mut self, check: &'static str, detail: impl ToString, advice: &str) {
+        self.add(check, "fail", detail, Some(advice));
+    }
+
+    fn compare_clock(&mut self, other: &str, ahead_ms: i64) {
+        let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
+        let detail = format!("{} ms {direction} {other}", ahead_ms.abs());
+        let advice = "Run a time service (NTP) on both machines.";
+        match ahead_ms.abs() {
+            ..SKEW_WARN_MS => self.ok("clock", detail),
+            SKEW_WARN_MS..SKEW_FAIL_MS => self.warn("clock", detail, advice),
+            _ => self.fail("clock", detail, advice),
+        }
+    }
+
+    fn print(&self, as_json: bool) {
+        if as_json {
+            let rows = self.0.iter().map(
+                |Finding {
+                     check,
+                     status,
+                     detail,
+                     advice,
+                 }| {
+                    json!({ "check": check, "status": status, "detail": detail, "advice": advice })
+                },
+            );
+            return print(&output::json_array(rows.collect()));
+        }
+
+        for Finding {
+            check,
+            status,
+            detail,
+            advice,
+        } in &self.0
+        {
+            print(&output::printable(&format!(
+                "{status:<6}{check:<15}{detail}"
+            )));
+            if let Some(advice) = advice {
+                print(&format!("{:21}{advice}", ""));
+            }
+        }
+    }
+}
+
+pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
+    let mut report = Report::default();
+    let advice = "Correct the setting in the file, a MUSTER_ variable or a flag.";
+    match arguments.settings.load() {
+        Ok(config) => {
+            match crate::run::check(&config) {
+                Ok(()) => report.ok(
+                    "configuration",
+                    format!("valid; listens on {}", config.http.listen),
+                ),
+                Err(error) => report.fail("configuration", error, advice),
+            }
+
+            variables(&mut report);
+            for warning in config.retention_warnings() {
+                report.warn("retention", warning, config::RETENTION_ADVICE);
+            }
+
+            registration(&config, &mut report);
+            descriptors(&config, &mut report);
+            io_uring(&config, &mut report);
+            Box::pin(store::check(&config, &mut report)).await;
+            Box::pin(bucket(&config, &mut report)).await;
+            certificates::check(&config, &mut report);
+            balancer::check_settings(&config, &mut report);
+        }
+        Err(error) => report.fail("configuration", error, advice),
+    }
+
+    match arguments.url.as_deref().and_then(config::given) {
+        Some(url) => {
+            let client = Server {
+                url: Some(url),
+                token: None,
+                ca: arguments.ca,
+            }
+            .at_once()?;
+            Box::pin(balancer::probe(&client, &mut report)).await;
+        }
+        None => report.skip(
+            "balancer",
+            "pass --url to probe the address that clients use",
+        ),
+    }
+
+    clock(&mut report);
+    report.print(arguments.json);
+    match report
+        .0
+        .iter()
+        .filter(|finding| finding.status == "fail")
+        .count()
+    {
+        0 => Ok(()),
+        failed => Err(format!(
+            "{failed} of {} checks failed; follow the advice given for each",
+            report.0.len()
+        )
+        .into()),
+    }
+}
+
+async fn bucket(config: &Config, report: &mut Report) {
+    let advice = "Check the [files] settings and the credentials. They must allow listing the bucket, and putting, getting and deleting objects.";
+    match S3Bucket::new(&config.files, muster_platform::tls::system_roots) {
+        Ok(None) => {}
+        Ok(Some(bucket)) => match Box::pin(bucket.probe()).await {
+            Ok(()) => report.ok("bucket", "a test object was written, read and deleted"),
+            Err(error) => report.fail("bucket", error, advice),
+        },
+        Err(error) => report.fail("bucket", error, advice),
+    }
+}
+
+fn variables(report: &mut Report) {
+    let unknown =
+        config::environment().and_then(|environment| config::unknown_variables(&environment));
+    for warning in unknown.unwrap_or_default() {
+        report.warn(
+            "config",
+            warning,
+            "Unset the variable, or look up the correct name in docs/configuration.md.",
+        );
+    }
+}
+
+fn registration(config: &Config, report: &mut Report) {
+    let [detail, advice] = OPEN_REGISTRATION;
+    match (
+        config.is_open_to_strangers(),
+        config.accounts.open_registration,
+    ) {
+        (true, _) => report.warn("registration", detail, advice),
+        (false, true) => report.ok("registration", "open, but only to this machine"),
+        (false, false) => report.ok("registration", "requires a user token"),
+    }
+}
+
+fn descriptors(config: &Config, report: &mut Report) {
+    // A node raises its soft limit to the hard one.
+    let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    let connections = config.limits.connections_max as u64;
+    let needed = connections + SPARE_DESCRIPTORS;
+    let detail = format!("{limit} open files allowed, for {connections} connections");
+    if limit >= needed {
+        return report.ok("descriptors", detail);
+    }
+
+    let advice = format!(
+        "The node will accept only {} connections. Raise the hard limit to {needed} (ulimit -Hn, \
+         LimitNOFILE=), or lower limits.connections_max.",
+        connections_within(limit)
+    );
+    report.warn("descriptors", detail, &advice);
+}
+
+fn io_uring(config: &Config, report: &mut Report) {
+    match config.http.io_uring.then(muster_uring::probe) {
+        Some(Ok(())) => report.ok("io_uring", "available, so one system call can send to many WebSockets"),
+        Some(Err(error)) => report.skip(
+            "io_uring",
+            &format!(
+                "not available on this machine: {error}. Muster works without io_uring, but broadcasts use \
+                 more CPU"
+            ),
+        ),
+        None => report.skip("io_uring", "turned off by the setting `http.io_uring`"),
+    }
+}
+
+fn clock(report: &mut Report) {
+    let now = system_clock::own_time();
+    if now.unix_ms() < EARLIEST_MS {
+        report.fail(
+            "clock",
+            format!("this machine's clock is far behind: it shows {now}"),
+            "Set the clock, and run a time service (NTP).",
+        );
+    } else if report.0.iter().all(|finding| finding.check != "clock") {
+        report.skip(
+            "clock",
+            &format!(
+                "the time is {now}; to check it against another machine, configure PostgreSQL or pass --url"
+            ),
+        );
+    }
+}

@@ -1,0 +1,271 @@
+//! Checks the data directory and its database, or the PostgreSQL server.
+
+use std::collections::BTreeSet;
+use std::fs::Metadata;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use muster_platform::system_clock;
+use muster_protocol::limits::Limits;
+use muster_protocol::reports::alerts::{FREE_BYTES_LOW, FREE_BYTES_MIN};
+use muster_store::postgres::inspect::Inspection;
+use muster_store::sqlite::backup::problem;
+use muster_store::sqlite::folder::{COPIED, STORE, check_name};
+use muster_store::{postgres, sqlite};
+use rustix::process::{getegid, geteuid, getgroups};
+
+use super::Report;
+use crate::cli::server::store::{DAMAGE_ADVICE, describe};
+use crate::config::Config;
+
+const CHECK: &str = "store";
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long PostgreSQL's rows are read.
+const READ_TIME_MAX: Duration = Duration::from_secs(60);
+const WAS_COPIED: &str =
+    "the store was copied to another store, and does not contain the data written there since";
+/// Reading all pages of a larger database would take minutes and compete with a running node.
+const READ_BYTES_MAX: u64 = 1 << 30;
+
+pub(super) async fn check(config: &Config, report: &mut Report) {
+    let Some(settings) = config.store.postgres() else {
+        return embedded(&config.store.data_dir, report);
+    };
+
+    let inspecting = postgres::inspect::inspect(&settings, &config.limits, system_clock::own_time);
+    let advice = "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
+    match tokio::time::timeout(TIMEOUT, Box::pin(inspecting)).await {
+        Ok(Ok(server)) => {
+            database(&server, &config.limits, report);
+            if server.has_tables {
+                Box::pin(rows(&settings, report)).await;
+            }
+        }
+        Ok(Err(error)) => report.fail(CHECK, problem(error), advice),
+        Err(_) => report.fail(CHECK, "PostgreSQL did not respond in time", advice),
+    }
+}
+
+async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
+    let mut found = BTreeSet::new();
+    let read = tokio::time::timeout(
+        READ_TIME_MAX,
+        Box::pin(postgres::inspect::damage(settings, &mut found)),
+    )
+    .await;
+    match read {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => report.skip(
+            CHECK,
+            &format!(
+                "the store could not be checked for damaged rows: {}",
+                problem(error)
+            ),
+        ),
+        Err(_) => report.skip(
+            CHECK,
+            "the check for damaged rows was stopped, because it took more than a minute",
+        ),
+    }
+
+    if let Some(damage) = describe(&found) {
+        report.fail(CHECK, format!("the store has {damage}"), DAMAGE_ADVICE);
+    }
+}
+
+fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
+    let tables = if server.has_tables {
+        "has Muster's tables"
+    } else {
+        "has no tables yet"
+    };
+    report.ok(
+        CHECK,
+        format!("PostgreSQL {} is reachable and {tables}", server.version),
+    );
+
+    if server.encoding != "UTF8" {
+        report.fail(
+            CHECK,
+            format!(
+                "the database's encoding is {}, but Muster requires UTF8",
+                server.encoding
+            ),
+            "Create the database with ENCODING 'UTF8'.",
+        );
+    }
+
+    if server.is_read_only {
+        report.fail(
+            CHECK,
+            "the database is read-only",
+            "Point store.url at the primary.",
+        );
+    }
+
+    if !server.may_create_tables {
+        let status = if server.needs_migration {
+            "fail"
+        } else {
+            "warn"
+        };
+        let advice = "GRANT USAGE, CREATE on the schema to the node's role, or set store.schema to a schema that \
+             the role owns.";
+        report.add(
+            CHECK,
+            status,
+            "the role cannot create tables, which migrations need",
+            Some(advice),
+        );
+    }
+
+    if !server.fsync {
+        report.warn(
+            CHECK,
+            "a power failure can lose acknowledged writes",
+            "Set fsync = on in PostgreSQL.",
+        );
+    }
+
+    let used = postgres::connections_used(server.connections_max, limits);
+    if used < limits.store_connections_max {
+        let found = format!(
+            "PostgreSQL allows the role {} connections, so a node uses {used} instead of {}",
+            server.connections_max, limits.store_connections_max
+        );
+        report.warn(
+            CHECK,
+            found,
+            "Raise the CONNECTION LIMIT or max_connections, or lower limits.store_connections_max.",
+        );
+    }
+
+    if !server.foreign_roles.is_empty() {
+        let found = format!(
+            "Muster's tables contain secrets and are accessible to {}",
+            server.foreign_roles.join(", ")
+        );
+        report.warn(
+            CHECK,
+            found,
+            "The node revokes these privileges at its next start. To keep a role's access, add the role \
+             to store.trusted_roles.",
+        );
+    }
+
+    if server.was_copied {
+        let advice = format!(
+            "Use the copy. To keep using this store instead, run {}.",
+            postgres::UNMARK_COPIED
+        );
+        report.warn(CHECK, WAS_COPIED, &advice);
+    }
+
+    report.compare_clock("PostgreSQL", server.clock_ahead_ms);
+}
+
+fn embedded(folder: &Path, report: &mut Report) {
+    let advice = "Run this command as the system user that runs the node, and set store.data_dir to a directory \
+         that this user owns.";
+    let file = folder.join(STORE);
+    let name = file.display();
+    if let Err(error) = check_name(folder) {
+        return report.fail(CHECK, problem(error), advice);
+    }
+
+    let existing = match file.metadata() {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return report.fail(CHECK, format!("{name}: {error}"), advice);
+        }
+        found => found.ok(),
+    };
+
+    let parent = folder
+        .ancestors()
+        .chain([Path::new(".")])
+        .find_map(|path| path.metadata().ok());
+    if !parent.iter().chain(&existing).all(is_writable) {
+        return report.fail(CHECK, format!("{name} cannot be written"), advice);
+    }
+
+    room(folder, report);
+    let Some(existing) = existing.filter(|file| file.len() > 0) else {
+        return report.ok(CHECK, format!("the first start will create {name}"));
+    };
+
+    let read_pages = existing.len() <= READ_BYTES_MAX;
+    let found = sqlite::inspect::inspect(&file, read_pages)
+        .and_then(|()| sqlite::inspect::damage(&file, read_pages));
+    match found.map(|found| describe(&found)) {
+        Ok(Some(damage)) => report.fail(CHECK, format!("{name} has {damage}"), DAMAGE_ADVICE),
+        Ok(None) if read_pages => report.ok(CHECK, format!("{name} is intact")),
+        Ok(None) => report.ok(
+            CHECK,
+            format!("{name} opens, but is too large to check here; `muster backup` checks its content"),
+        ),
+        Err(error) => report.fail(
+            CHECK,
+            format!("{name}: {}", problem(error)),
+            "If the store is busy, try again. If a newer release wrote the store, upgrade Muster. If the \
+             store is damaged, use `muster restore`.",
+        ),
+    }
+
+    let mark = folder.join(COPIED);
+    if mark.exists() {
+        let advice = format!(
+            "Use the copy. To keep using this store instead, delete {}.",
+            mark.display()
+        );
+        report.warn(CHECK, WAS_COPIED, &advice);
+    }
+
+    if existing.mode() & 0o077 != 0 {
+        report.warn(
+            CHECK,
+            format!("{name} contains secrets and is accessible to other users"),
+            "Run chmod 600 on the file.",
+        );
+    }
+}
+
+fn room(folder: &Path, report: &mut Report) {
+    let volume = folder
+        .ancestors()
+        .chain([Path::new(".")])
+        .find_map(|path| rustix::fs::statvfs(path).ok());
+    let Some(volume) = volume.filter(|volume| volume.f_blocks > 0) else {
+        return;
+    };
+
+    let free = volume.f_bavail.saturating_mul(volume.f_frsize);
+    let found = format!(
+        "the volume of {} has {} MiB free",
+        folder.display(),
+        free >> 20
+    );
+
+    let advice = "Free some disk space, or enlarge the volume. A node rejects all writes while the volume is full.";
+    match free {
+        ..FREE_BYTES_MIN => report.fail(CHECK, found, advice),
+        FREE_BYTES_MIN..FREE_BYTES_LOW => report.warn(CHECK, found, advice),
+        _ => {}
+    }
+}
+
+/// Judges by the mode bits, because a trial write would be a change.
+fn is_writable(file: &Metadata) -> bool {
+    let in_group = getgroups()
+        .unwrap_or_default()
+        .into_iter()
+        .chain([getegid()])
+        .any(|group| group.as_raw() == file.gid());
+    let bit = match (file.uid() == geteuid().as_raw(), in_group) {
+        (true, _) => 0o200,
+        (false, true) => 0o020,
+        (false, false) => 0o002,
+    };
+    geteuid().is_root() || file.mode() & bit != 0
+}

@@ -1,0 +1,62 @@
+//! Delivers the operator token generated at first start. It is printed only to a terminal and
+//! otherwise written to a file, because program output often ends up in widely readable logs.
+
+use std::io::IsTerminal;
+use std::path::Path;
+
+use muster_platform::private_files;
+use muster_protocol::agents::account::Secret;
+
+/// The token's file in the data folder.
+const FILE: &str = "operator-token";
+
+/// Returns the message about a new token, saving the token in `folder` unless output is a terminal.
+pub fn hand_over(token: &Secret, folder: &Path) -> String {
+    if std::io::stdout().is_terminal() {
+        return format!("operator token, shown this once: {}", token.reveal());
+    }
+
+    let path = folder.join(FILE);
+    match keep(token, folder) {
+        Ok(()) => format!(
+            "operator token: in {}, which only this user may read",
+            path.display()
+        ),
+        Err(error) => format!(
+            "operator token: the node generated a token, but could not save it in {} ({error}). Set \
+             MUSTER_ADMIN_TOKEN to a token of your choice, and restart the node.",
+            path.display()
+        ),
+    }
+}
+
+/// Says where to find the token, without revealing it.
+pub fn location(folder: &Path) -> String {
+    if crate::config::operator_token().is_some() {
+        "operator token in MUSTER_ADMIN_TOKEN".into()
+    } else if is_kept(folder) {
+        format!("operator token in {}", folder.join(FILE).display())
+    } else {
+        "operator token from the first start, or restart with a new one in MUSTER_ADMIN_TOKEN"
+            .into()
+    }
+}
+
+/// Whether a folder has one.
+pub fn is_kept(folder: &Path) -> bool {
+    folder.join(FILE).exists()
+}
+
+pub(crate) fn kept(folder: &Path) -> Option<String> {
+    crate::config::given(&std::fs::read_to_string(folder.join(FILE)).ok()?)
+}
+
+pub(crate) fn keep(token: &Secret, folder: &Path) -> std::io::Result<()> {
+    let path = &folder.join(FILE);
+    private_files::make_folder(folder)?;
+    // Of a store that was there before.
+    if path.exists() {
+        std::fs::remove_file(path)?;
+    }
+    private_files::write_new(path, format!("{}\n", token.reveal()).as_bytes())
+}

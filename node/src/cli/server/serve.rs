@@ -1,0 +1,120 @@
+//! `muster serve`: starts a node, says how to reach it, and drains it on a signal.
+
+use std::io::IsTerminal;
+
+use muster_store::sqlite::folder::STORE;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::operator_token;
+use crate::cli::{RunError, asked_to_stop, print};
+use crate::config::{self, Config, LogConfig, LogFormat, OPEN_REGISTRATION};
+use crate::logging;
+use crate::run::{self, Node};
+
+pub(crate) async fn run(config: Config) -> Result<(), RunError> {
+    let has_banner = std::io::stdout().is_terminal() && config.log.format == LogFormat::Auto;
+    // In a terminal the banner replaces the log lines that would repeat it.
+    let banner_only = has_banner && std::io::stderr().is_terminal();
+    let data_dir = config.store.data_dir.clone();
+    let is_new_store = config.store.is_embedded() && !data_dir.join(STORE).exists();
+    let mut log = config.log.clone();
+    if (banner_only || is_new_store) && log.level == LogConfig::default().level {
+        // A new store would log a line for every schema version.
+        log.level.push_str(",muster_store::migrations=warn");
+    }
+
+    logging::start(&log)?;
+    for warning in config::warnings(&config)? {
+        tracing::warn!("{warning}");
+    }
+
+    if config.is_open_to_strangers() {
+        tracing::warn!("{}", OPEN_REGISTRATION.join(" "));
+    }
+
+    let connections_max = config.limits.connections_max;
+    let low_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
+    let (node, stop) = Box::pin(start(config, config::operator_token())).await?;
+    let new_token = node
+        .new_operator_token
+        .as_ref()
+        .map(|token| operator_token::hand_over(token, &data_dir));
+
+    let token = operator_token::location(&data_dir);
+    if !banner_only {
+        if let Some(open_files_max) = low_limit {
+            tracing::warn!(
+                open_files_max,
+                connections_max,
+                "the open-file limit is too low for the node's maximum number of connections. Raise the \
+                 limit, for example with `ulimit -n`"
+            );
+        }
+        tracing::info!(address = %node.address, console = %node.console_url(), sign_in = %token, "serving");
+    }
+
+    print(&if has_banner {
+        banner(&node, low_limit, &new_token.unwrap_or(token))
+    } else {
+        new_token.unwrap_or_default()
+    });
+    until_stopped(node, stop).await
+}
+
+/// Starts a node. Returns it with the future of the stop signal.
+pub(crate) async fn start(
+    config: Config,
+    token: Option<String>,
+) -> Result<(Node, impl Future<Output = ()>), RunError> {
+    // Listens from before the node is ready, so that no signal to a ready node ends it without a
+    // drain.
+    let mut stop = Box::pin(asked_to_stop());
+    let node = tokio::select! {
+        biased;
+        () = &mut stop => return Err("the node was stopped while starting".into()),
+        node = Box::pin(run::start(config, token)) => node?,
+    };
+    Ok((node, stop))
+}
+
+pub(crate) async fn until_stopped(
+    node: Node,
+    stop: impl Future<Output = ()>,
+) -> Result<(), RunError> {
+    tokio::select! {
+        () = node.failed() => Err("the node stopped because its internal actors kept crashing. Look for the cause in the log, \
+             and restart the node.".into()),
+        () = stop => {
+            tokio::select! {
+                () = node.drain() => Ok(()),
+                () = asked_to_stop() => Err("received a second stop signal: exiting immediately, without waiting for the node \
+                     to drain".into()),
+            }
+        }
+    }
+}
+
+fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
+    let limit =
+        low_limit.map(|limit| format!(" (limited to {limit} open files: see `muster doctor`)"));
+    format!(
+        "Muster {} is serving at {}{}\nConsole: {} (sign in with the token below)\n{token}",
+        env!("CARGO_PKG_VERSION"),
+        node.url,
+        limit.unwrap_or_default(),
+        node.console_url(),
+    )
+}
+
+/// Raises the open-file limit to the hard limit and returns it; `None` is unlimited.
+pub(crate) fn raise_descriptors() -> Option<u64> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but rejects a limit above its own maximum.
+    let mut wanted = [maximum, Some(1 << 16), Some(10_240)]
+        .into_iter()
+        .filter(|limit| limit.is_none() || *limit >= current);
+    if !wanted.any(|current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok()) {
+        tracing::warn!("cannot raise the open-file limit");
+    }
+    getrlimit(Resource::Nofile).current
+}

@@ -1,0 +1,249 @@
+//! `muster store copy`, `distribute`, `index` and `finalize`.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use muster_platform::system_clock;
+use muster_store::copy::{self, Copied, Location, Progress};
+use muster_store::damage::Damage;
+use muster_store::postgres::Settings;
+use muster_store::postgres::distribute::distribute;
+use muster_store::sqlite::backup::problem;
+use muster_store::sqlite::folder::check_name;
+
+use crate::cli::common::output;
+use crate::cli::{RunError, Serve, name_and_value, print};
+use crate::config::Config;
+
+const NO_URL: &str =
+    "store.url is not set. Set MUSTER_STORE_URL, or pass a configuration file with --config.";
+const PROGRESS_EVERY_MS: u64 = 2_000;
+const DAMAGE_NAMED_MAX: usize = 100;
+pub(crate) const DAMAGE_ADVICE: &str = "Other rows are not affected. Remove a damaged task with `muster task delete ID`, or restore an \
+     earlier backup.";
+
+#[derive(Subcommand)]
+pub(crate) enum StoreCommand {
+    /// Copy a whole store into an empty store, and verify the copy. Stop all nodes first. The source's data is not
+    /// changed.
+    Copy {
+        /// The source: the folder of an embedded store, or postgres://USER@HOST/DATABASE.
+        #[arg(long, value_name = "DIR_OR_URL")]
+        from: String,
+        /// The target, in the same format as --from. To keep a password off the command line, pass the literal text
+        /// `store.url` to either flag. The command then uses the value of that setting.
+        #[arg(long, value_name = "DIR_OR_URL")]
+        to: String,
+        #[command(flatten)]
+        settings: StoreSettings,
+    },
+    /// Distribute task streams across Citus worker nodes. `store.url` must point to the Citus coordinator.
+    Distribute(StoreSettings),
+    /// Build the indexes that are missing after you upgrade a large store. If the store is embedded, stop the node
+    /// first.
+    Index(StoreSettings),
+    /// Record that the store was restored, for example from a disk snapshot. Run this command before you start the
+    /// nodes.
+    MarkRestored(StoreSettings),
+    /// Turn on all features of this release after an upgrade. Older releases can then no longer run on the store.
+    Finalize(StoreSettings),
+}
+
+#[derive(Args)]
+pub(crate) struct StoreSettings {
+    /// The configuration file. This command reads only `store.url`, `store.schema`, `store.tls_ca` and
+    /// `store.trusted_roles`.
+    #[arg(long, env = "MUSTER_CONFIG")]
+    config: Option<PathBuf>,
+    /// Override a store setting, such as `store.schema=muster`.
+    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    set: Vec<(String, String)>,
+}
+
+impl StoreSettings {
+    fn load(self) -> Result<Config, RunError> {
+        Ok(Serve {
+            config: self.config,
+            set: self.set,
+            ..Serve::default()
+        }
+        .load()?)
+    }
+}
+
+/// An error does not repeat the text, which may hold a password.
+fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Location<'a>, RunError> {
+    let store = &config.store;
+    let url = text.trim();
+    if url == "store.url" {
+        return Ok(Location::Postgres(store.postgres().ok_or(NO_URL)?));
+    }
+    if url == "store.data_dir" {
+        return Ok(Location::Folder(&store.data_dir));
+    }
+
+    if url.starts_with("postgres://") || url.starts_with("postgresql://") {
+        let settings = Settings {
+            url,
+            tls_ca: store.tls_ca.as_deref(),
+            schema: store.schema.as_deref(),
+            trusted_roles: &store.trusted_roles,
+        };
+        return Ok(Location::Postgres(settings));
+    }
+
+    let is_meant_as_database = url.contains(":/")
+        || url.contains(':') && url.contains('@')
+        || url.contains("dbname=")
+        || url.contains("host=");
+    if url.is_empty() || is_meant_as_database && !Path::new(text).is_dir() {
+        return Err(
+            format!("{flag} must be a folder, or a URL that begins with postgres://").into(),
+        );
+    }
+
+    check_name(Path::new(text)).map_err(|error| problem(error).replace("store.data_dir", flag))?;
+    Ok(Location::Folder(Path::new(text)))
+}
+
+/// Names the damaged rows of a store, if it has any.
+pub(crate) fn describe(damage: &BTreeSet<Damage>) -> Option<String> {
+    let named: Vec<String> = damage
+        .iter()
+        .take(DAMAGE_NAMED_MAX)
+        .map(ToString::to_string)
+        .collect();
+    match damage.len() - named.len() {
+        _ if named.is_empty() => None,
+        0 => Some(format!("damaged rows in {}", named.join(", "))),
+        others => Some(format!(
+            "damaged rows in {}, and {others} more",
+            named.join(", ")
+        )),
+    }
+}
+
+pub(crate) async fn run(command: StoreCommand) -> Result<(), RunError> {
+    match command {
+        StoreCommand::Copy { from, to, settings } => {
+            copy_store(&from, &to, &settings.load()?).await
+        }
+        StoreCommand::Index(settings) => index(&settings.load()?).await,
+        StoreCommand::Finalize(settings) => finalize(&settings.load()?).await,
+        StoreCommand::MarkRestored(settings) => {
+            Box::pin(super::backup::mark_restored(&settings.load()?)).await
+        }
+        StoreCommand::Distribute(settings) => {
+            let config = settings.load()?;
+            let workers = Box::pin(distribute(&config.store.postgres().ok_or(NO_URL)?))
+                .await
+                .map_err(problem)?;
+            print(&format!(
+                "Task streams are distributed. Workers: {workers}. You do not need to reconfigure or \
+                 restart the Muster nodes."
+            ));
+            Ok(())
+        }
+    }
+}
+
+async fn finalize(config: &Config) -> Result<(), RunError> {
+    if config.drills.next_release {
+        muster_store::act_as_next_release();
+    }
+
+    let finalized = match config.store.postgres() {
+        Some(settings) => {
+            Box::pin(muster_store::postgres::upgrade::finalize(
+                &settings,
+                &config.limits,
+            ))
+            .await
+        }
+        None => muster_store::sqlite::finalize(&config.store.data_dir),
+    };
+
+    finalized.map_err(problem)?;
+    print(
+        "The upgrade is finalized. You do not need to restart the nodes. To return to an older release, \
+         you must now restore a backup.",
+    );
+    Ok(())
+}
+
+async fn index(config: &Config) -> Result<(), RunError> {
+    let exist = match config.store.postgres() {
+        Some(settings) => Box::pin(muster_store::postgres::indexes::create(&settings)).await,
+        None => muster_store::sqlite::create_indexes(&config.store.data_dir).map(|()| true),
+    };
+    print(if exist.map_err(problem)? {
+        "The store has all its indexes."
+    } else {
+        "A node is building the indexes. Run this command again later to check whether it has finished."
+    });
+    Ok(())
+}
+
+async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunError> {
+    if from == to {
+        return Err(
+            "--from and --to refer to the same store. Set --to to a different, empty store.".into(),
+        );
+    }
+
+    let from = location("--from", from, config)?;
+    let to = location("--to", to, config)?;
+    let clock = system_clock::environment();
+    let shown_ms = Cell::new(clock.monotonic_ms());
+    let show = |Progress { table, rows, total }| {
+        if rows == total || clock.monotonic_ms() >= shown_ms.get() + PROGRESS_EVERY_MS {
+            shown_ms.set(clock.monotonic_ms());
+            output::note(&format!("{table}: {rows} of {total} rows"));
+        }
+    };
+
+    let Copied {
+        rows,
+        ledger,
+        damage,
+        is_source_marked,
+    } = Box::pin(copy::copy(from, to, &show))
+        .await
+        .map_err(problem)?;
+    let is_balanced =
+        ledger.unbalanced_entries == 0 && ledger.mismatched_accounts == 0 && ledger.sum_micros == 0;
+    let verdict = if is_balanced {
+        "balances"
+    } else {
+        "does NOT balance (the source has the same problem)"
+    };
+
+    let setting = match to {
+        Location::Folder(folder) => {
+            format!("--data-dir {}, and without store.url", folder.display())
+        }
+        Location::Postgres(_) => "store.url set to that database".into(),
+    };
+
+    print(&format!(
+        "Copied {rows} rows. Every table has the same number of rows as in the source. The ledger has {} \
+         entries, and {verdict}.\nStart the node with {setting}. All keys and tokens stay valid, \
+         including the operator token.",
+        ledger.entries
+    ));
+
+    if let Some(damage) = describe(&damage) {
+        print(&format!("Both stores have {damage}. {DAMAGE_ADVICE}"));
+    }
+
+    if !is_source_marked {
+        print(
+            "The source could not be marked as copied. If you start a node on the source by mistake, you \
+             will not get a warning.",
+        );
+    }
+
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! `muster bulk`: counts the tasks that match a filter, asks, and then retries, cancels or answers
+//! them.
+
+use std::io::IsTerminal;
+
+use clap::{Args, Subcommand};
+use http::Method;
+use muster_actors::ports::store::COUNTED_MAX;
+use serde_json::{Map, Value, json};
+
+use crate::cli::admin::lists::Selection;
+use crate::cli::common::{input, output};
+use crate::cli::{RunError, Server, print};
+
+const PATH: &str = "/api/v1/tasks/bulk";
+
+#[derive(Subcommand)]
+pub(crate) enum BulkCommand {
+    /// Retry the matching failed tasks, except tasks that were already retried.
+    Retry(Filter),
+    /// Cancel the matching open tasks.
+    Cancel(Filter),
+    /// Answer a question in every matching task that is waiting for the answer.
+    Answer {
+        /// The id of the question.
+        question: String,
+        /// The answer. For an approval, pass `yes` or `no`. For other questions, pass JSON or text that matches the
+        /// question's schema.
+        value: String,
+        #[command(flatten)]
+        filter: Filter,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct Filter {
+    /// Include only the tasks of this end user.
+    #[arg(long)]
+    user: Option<String>,
+    /// Include only tasks with this status. `retry` accepts failed or cancelled. `cancel` and `answer` accept pending
+    /// or in_progress.
+    #[arg(long)]
+    status: Option<String>,
+    /// Include only tasks for this capability.
+    #[arg(long)]
+    capability: Option<String>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Skip the confirmation prompt. Outside a terminal, the command only counts the matching tasks unless you pass
+    /// this flag.
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+fn is_confirmed() -> Result<bool, RunError> {
+    if !std::io::stdin().is_terminal() {
+        output::note("Nothing was changed. Add --yes to apply the change.");
+        return Ok(false);
+    }
+    output::note("Go ahead? [y/N]");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+}
+
+pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
+    let (action, mut request, filter) = match command {
+        BulkCommand::Retry(filter) => ("retry", Map::new(), filter),
+        BulkCommand::Cancel(filter) => ("cancel", Map::new(), filter),
+        BulkCommand::Answer {
+            question,
+            value,
+            filter,
+        } => {
+            let value = input::json(&value).unwrap_or(Value::String(value));
+            (
+                "answer",
+                Map::from_iter([
+                    ("question".into(), question.into()),
+                    ("value".into(), value),
+                ]),
+                filter,
+            )
+        }
+    };
+    let status = filter
+        .status
+        .map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"));
+    let own = [
+        ("status", status),
+        ("capability", filter.capability),
+        ("external_client", filter.user),
+    ];
+    let fields = own.into_iter().chain(filter.selection.fields()?);
+    request.extend(fields.filter_map(|(name, value)| Some((name.to_owned(), value?.into()))));
+    let mut request = Value::from(request);
+    request["action"] = action.into();
+    request["dry_run"] = true.into();
+
+    let client = filter.server.client()?;
+    let matching = client.send(Method::POST, PATH, Some(&request)).await?["matching"]
+        .as_u64()
+        .unwrap_or(0);
+    let count = format!(
+        "{matching}{}",
+        if matching == COUNTED_MAX {
+            " or more"
+        } else {
+            ""
+        }
+    );
+    print(&format!("Tasks to {action}: {count}"));
+    if matching == 0 || !filter.yes && !is_confirmed()? {
+        return Ok(());
+    }
+    request["dry_run"] = json!(false);
+    let mut done = 0;
+    let mut refused = 0;
+    loop {
+        let mut result = client.send(Method::POST, PATH, Some(&request)).await?;
+        for refusal in result["refused"].as_array().into_iter().flatten() {
+            output::note(&format!(
+                "{}: {}",
+                output::text(&refusal["task_id"]),
+                output::text(&refusal["message"])
+            ));
+            refused += 1;
+        }
+
+        done += result["done"].as_u64().unwrap_or(0);
+        print(&format!("Done: {done} of {count}"));
+        request["cursor"] = result["cursor"].take();
+        if request["cursor"].is_null() {
+            return if refused == 0 {
+                Ok(())
+            } else {
+                Err(format!(
+                    "the server rejected the operation for {refused} of the tasks. The reasons are listed \
+                     above."
+                )
+                .into())
+            };
+        }
+    }
+}

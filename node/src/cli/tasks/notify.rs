@@ -1,0 +1,112 @@
+//! `muster notify`: sends an event to one task, or to all with some tags.
+
+use clap::{ArgGroup, Args};
+use http::Method;
+use muster_platform::system_clock;
+use muster_protocol::base::charset::without_mark;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::text::hex;
+use serde_json::{Value, json};
+
+use super::task;
+use crate::cli::common::{input, output};
+use crate::cli::{RunError, Server, print};
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("recipients").required(true)))]
+pub(crate) struct Arguments {
+    /// The name of the event.
+    name: String,
+    /// The body of the event, as JSON or plain text.
+    body: Option<String>,
+    /// The id of the task that receives the event.
+    #[arg(long, group = "recipients", value_name = "ID", value_parser = task::task_id)]
+    task: Option<TaskId>,
+    /// Send the event to all open or failed tasks with this tag. If you pass several tags, a task must have all of
+    /// them.
+    #[arg(long, group = "recipients", value_name = "NAME=VALUE")]
+    tag: Vec<String>,
+    /// An idempotency key. If you repeat the command with the same event name and key, each task receives the event
+    /// only once.
+    #[arg(long)]
+    key: Option<String>,
+    #[command(flatten)]
+    server: Server,
+}
+
+fn read_body(typed: &str) -> Result<Value, RunError> {
+    let typed = without_mark(typed);
+    match serde_json::from_str(typed) {
+        Ok(body) => Ok(body),
+        Err(error) if typed.trim_start().starts_with(['{', '[']) => {
+            Err(format!("the body is not valid JSON: {error}").into())
+        }
+        Err(_) => Ok(Value::from(typed)),
+    }
+}
+
+pub(crate) async fn run(
+    Arguments {
+        name,
+        body,
+        task,
+        tag,
+        key,
+        server,
+    }: Arguments,
+) -> Result<(), RunError> {
+    let body = body.as_deref().map(read_body).transpose()?;
+    let key = key.unwrap_or_else(|| hex(&system_clock::environment().random::<16>()));
+    let mut request = json!({ "name": name, "body": body, "key": key });
+    let client = server.client()?;
+    if let Some(task) = task {
+        let receipt = client
+            .send(
+                Method::POST,
+                &format!("/api/v1/tasks/{task}/events"),
+                Some(&request),
+            )
+            .await?;
+        let done = if receipt["existed"] == true {
+            "Already sent"
+        } else {
+            "Sent"
+        };
+
+        print(&format!(
+            "{done} to task {}",
+            output::text(&receipt["task_id"])
+        ));
+        return Ok(());
+    }
+
+    request["tags"] = Value::Object(input::tags_of("--tag", &tag)?);
+    let mut reached = 0;
+    let mut refused = 0;
+    loop {
+        let mut result = client
+            .send(Method::POST, "/api/v1/events", Some(&request))
+            .await?;
+        for refusal in result["refused"].as_array().into_iter().flatten() {
+            let [task, message] = ["task_id", "message"].map(|field| output::text(&refusal[field]));
+            output::note(&format!("{task}: {message}"));
+            refused += 1;
+        }
+
+        reached += result["tasks"].as_u64().unwrap_or(0);
+        request["cursor"] = result["cursor"].take();
+        if request["cursor"].is_null() {
+            break;
+        }
+    }
+
+    print(&format!("Tasks that have the event: {reached}"));
+    if refused == 0 {
+        Ok(())
+    } else {
+        Err(
+            format!("{refused} of the tasks rejected the event. The reasons are listed above.")
+                .into(),
+        )
+    }
+}

@@ -1,0 +1,206 @@
+//! `muster rule`: sets, shows or deletes one rule.
+
+use clap::{Args, Subcommand};
+use http::Method;
+use muster_agents::http_client::{RequestError, read_data};
+use muster_protocol::admin::report::duration;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use super::redeclaring::{Reading, note_warnings};
+use crate::cli::admin::lists::{parameter, shown_tags};
+use crate::cli::common::input;
+use crate::cli::common::output::Column;
+use crate::cli::common::output::Format::{Text, With};
+use crate::cli::{RunError, Server, print};
+
+#[derive(Subcommand)]
+pub(crate) enum RuleCommand {
+    /// Create or replace a rule.
+    Set {
+        #[command(flatten)]
+        target: Target,
+        /// Apply the rule only to tasks with these tags, such as capability=mail,org=acme. You can repeat this flag.
+        #[arg(long = "match", value_name = "NAME=VALUE")]
+        wanted: Vec<String>,
+        /// Apply the limits separately to each value of this tag. For example, `--per org` limits each organisation.
+        #[arg(long, value_name = "TAG")]
+        per: Option<String>,
+        /// The maximum number of tasks that run at once. Use 0 to pause the matching tasks.
+        #[arg(long, value_name = "N")]
+        running: Option<u32>,
+        /// The maximum number of submitted tasks that are open at once. Further submissions are rejected.
+        #[arg(long, value_name = "N")]
+        open: Option<u32>,
+        /// The maximum usage in each period, such as cost=20. Use tasks=60 to limit how many tasks start. You can
+        /// repeat this flag.
+        #[arg(long = "use", value_name = "METER=AMOUNT", requires = "every")]
+        amounts: Vec<String>,
+        /// The period: day, month, or the length of a sliding window, such as 60s.
+        #[arg(long, value_name = "TIME")]
+        every: Option<String>,
+        /// The time zone in which a day or month begins, such as Europe/Berlin.
+        #[arg(long, value_name = "NAME")]
+        time_zone: Option<String>,
+        /// Make the rule a budget. When the budget is spent, tasks wait, fail or ask for approval, as this option
+        /// specifies.
+        #[arg(long, value_parser = ["wait", "fail", "ask"])]
+        then: Option<String>,
+        /// Dispatch queued tasks round-robin across the values of the --per tag.
+        #[arg(long, requires = "per")]
+        fair: bool,
+        /// Override the limits for specific values of the --per tag, such as '{"acme": {"running": 10}}'.
+        #[arg(long, value_name = "JSON", requires = "per", value_parser = input::json)]
+        exceptions: Option<Value>,
+    },
+    /// Show a rule and its current usage.
+    Show {
+        #[command(flatten)]
+        target: Target,
+        /// Show the usage for only this value of the rule's --per tag.
+        #[arg(long)]
+        value: Option<String>,
+    },
+    /// Delete a rule.
+    #[command(alias = "remove")]
+    Delete(Target),
+}
+
+#[derive(Args)]
+pub(crate) struct Target {
+    /// The name of the rule.
+    name: String,
+    /// The id of the rule's owner. Required if you use the operator token and there are several users.
+    #[arg(long, value_name = "ID")]
+    owner: Option<String>,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(crate) const COLUMNS: &[Column] = &[
+    ("NAME", "/name", Text),
+    ("MATCH", "/match", With(shown_tags)),
+    ("PER", "/per", Text),
+    ("LIMITS", "", With(limits)),
+    ("RUNNING", "/in_use/running", Text),
+    ("OPEN", "/in_use/open", Text),
+    ("USED", "/in_use/used", With(shown_tags)),
+    ("HELD", "/in_use/held", Text),
+    ("OWNER", "/owner_id", Text),
+];
+
+fn limits(rule: &Value) -> String {
+    let sliding = rule["every_ms"]
+        .as_i64()
+        .map(|ms| format!("in {}", duration(ms)));
+    let period = sliding.or(rule["every"].as_str().map(|every| format!("a {every}")));
+    let all = [
+        rule["running"].as_u64().map(|most| {
+            if most == 0 {
+                "paused".into()
+            } else {
+                format!("{most} at once")
+            }
+        }),
+        rule["open"].as_u64().map(|most| format!("{most} open")),
+        period.map(|period| format!("{} {period}", shown_tags(&rule["use"]))),
+        rule["then"].as_str().map(|then| format!("then {then}")),
+        (rule["fair"] == true).then(|| "fair".into()),
+        rule["exceptions"]
+            .as_object()
+            .map(|exceptions| format!("exceptions: {}", exceptions.len())),
+    ];
+
+    all.into_iter()
+        .flatten()
+        .collect::<Vec<String>>()
+        .join(", ")
+}
+
+pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
+    let mut readings: Vec<Reading> = Vec::new();
+    let (target, method, query, mut body) = match command {
+        RuleCommand::Set {
+            target,
+            wanted,
+            per,
+            running,
+            open,
+            amounts,
+            every,
+            time_zone,
+            then,
+            fair,
+            exceptions,
+        } => {
+            readings.extend(Reading::tags("--match", &["match"], &wanted));
+            let amounts =
+                Some(input::tags_of("--use", &amounts)?).filter(|amounts| !amounts.is_empty());
+            let mut rule = json!({
+                "per": per, "running": running, "use": amounts,
+                "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
+            });
+
+            // An older node rejects the field even if it is null.
+            if let Some(open) = open {
+                rule["open"] = open.into();
+            }
+
+            if let Some(every) = every {
+                match every.trim().to_lowercase().as_str() {
+                    period @ ("day" | "month") => rule["every"] = period.into(),
+                    _ => readings.push(
+                        Reading::duration("--every", &["every_ms"], &every)
+                            .advising("For a calendar period, use day or month"),
+                    ),
+                }
+            }
+
+            (target, Method::PUT, String::new(), Some(rule))
+        }
+        RuleCommand::Show { target, value } => (
+            target,
+            Method::GET,
+            parameter("value", value.as_deref()).replacen('&', "?", 1),
+            None,
+        ),
+        RuleCommand::Delete(target) => (target, Method::DELETE, String::new(), None),
+    };
+
+    let path = format!(
+        "/api/v1/rules/{}{query}",
+        utf8_percent_encode(&target.name, NON_ALPHANUMERIC)
+    );
+    let owner = target
+        .owner
+        .as_deref()
+        .map(|owner| ("x-user-id", owner.trim()));
+
+    let client = target.server.client()?;
+    let mut stored = Value::Null;
+    if readings.iter().any(Reading::has_changed) {
+        let (status, answer) = client
+            .send_with(Method::GET, &path, owner.as_slice(), None)
+            .await?;
+        match read_data(status, &answer) {
+            Err(RequestError::Refused {
+                status: 403 | 404, ..
+            }) => {}
+            found => stored = found?,
+        }
+    }
+
+    if let Some(rule) = &mut body {
+        readings
+            .into_iter()
+            .try_for_each(|reading| reading.write(rule, &stored))?;
+    }
+
+    let (status, answer) = client
+        .send_with(method, &path, owner.as_slice(), body.as_ref())
+        .await?;
+    let answer = read_data(status, &answer)?;
+    note_warnings(&answer);
+    print(&serde_json::to_string_pretty(&answer)?);
+    Ok(())
+}

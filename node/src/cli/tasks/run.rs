@@ -1,0 +1,302 @@
+//! `muster run`: submits a task, prints its answer as it comes, and asks its questions in the
+//! terminal.
+
+use std::collections::VecDeque;
+use std::io::{BufRead, IsTerminal};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::{StreamExt, stream};
+use muster_agents::client::{File, TaskHandle, Upload};
+use muster_agents::{Client, settings};
+use muster_protocol::base::charset;
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use super::run_files;
+use super::watch::Printer;
+use crate::cli::common::output::text;
+use crate::cli::common::{input, output};
+use crate::cli::{RunError, asked_to_stop};
+use crate::typed_answer::read_answer;
+
+const HINT_AFTER: Duration = Duration::from_secs(2);
+const CANCEL_WITHIN: Duration = Duration::from_secs(3);
+
+#[derive(Args)]
+pub(crate) struct RunArguments {
+    /// The capability to submit the task to.
+    target: String,
+    /// The task's input text. Use `-` for standard input.
+    #[arg(required = true, allow_negative_numbers = true)]
+    text: Vec<String>,
+    /// Submit the task as a turn of this conversation.
+    #[arg(long, short, value_name = "NAME")]
+    conversation: Option<String>,
+    /// Attach this file. You can repeat this flag.
+    #[arg(long = "file", short, value_name = "PATH")]
+    files: Vec<PathBuf>,
+    /// Save the files that the task produces in this folder. By default, the command prints their URLs.
+    #[arg(long, value_name = "FOLDER")]
+    save_to: Option<PathBuf>,
+    /// The end user that the task belongs to.
+    #[arg(long)]
+    user: Option<String>,
+    /// The URL of the node. Default: MUSTER_URL from the environment or from ./.env.
+    #[arg(long)]
+    url: Option<String>,
+}
+
+pub(crate) async fn run(
+    RunArguments {
+        target,
+        text,
+        conversation,
+        files,
+        save_to,
+        user,
+        url,
+    }: RunArguments,
+) -> Result<(), RunError> {
+    let client = Client::new(
+        &url.unwrap_or_else(settings::url),
+        &settings::key("MUSTER_CLIENT_KEY")?,
+    )?;
+    let text = input::text_or_stdin(&text.join(" "))?;
+    let mut submission = client.submit(&target, text).field("external_client", user);
+    for path in files {
+        submission = submission.file(&Box::pin(client.upload(Upload::path(path))).await?);
+    }
+
+    let task = conversation
+        .iter()
+        .fold(submission, |submission, name| submission.conversation(name))
+        .await?;
+    let mut reader = Reader {
+        task,
+        printer: Printer::new(false),
+        texts: Vec::new(),
+        files: Vec::new(),
+        questions: VecDeque::new(),
+    };
+
+    let ended = tokio::select! {
+        ended = Box::pin(reader.follow()) => Some(ended),
+        () = Box::pin(hint_if_unserved(&client, &target)) => None,
+        () = asked_to_stop() => None,
+    };
+    reader.printer.end_line();
+    if let Some(ended) = ended {
+        ended?;
+        for (_, file) in &reader.files {
+            run_files::deliver(&client, file, save_to.as_deref()).await?;
+        }
+        return Ok(());
+    }
+
+    let cancelled = tokio::time::timeout(CANCEL_WITHIN, reader.task.cancel()).await;
+    let outcome = if matches!(cancelled, Ok(Ok(()))) {
+        "was cancelled"
+    } else {
+        "could not be cancelled"
+    };
+    Err(format!("task {} {outcome}", reader.task.id).into())
+}
+
+/// Never returns.
+async fn hint_if_unserved(client: &Client, target: &str) {
+    tokio::time::sleep(HINT_AFTER).await;
+    // Agents that are online come first, so one is enough.
+    if client
+        .agents(target)
+        .limit(1)
+        .await
+        .is_ok_and(|best| best.iter().all(|agent| !agent.online))
+    {
+        output::note(&format!(
+            "No worker for \"{target}\" is online. The task will wait for a worker. Press Ctrl-C to \
+             cancel the task."
+        ));
+    }
+
+    std::future::pending().await
+}
+
+struct Reader {
+    task: TaskHandle,
+    printer: Printer,
+    /// What was printed, by seq, since a restart keeps some of it.
+    texts: Vec<(u64, String)>,
+    /// The answer's files, by seq.
+    files: Vec<(u64, File)>,
+    /// The open questions. The first is being asked.
+    questions: VecDeque<Value>,
+}
+
+impl Reader {
+    async fn follow(&mut self) -> Result<(), RunError> {
+        let mut parts = Box::pin(stream::try_unfold(self.task.parts(), async |mut parts| {
+            parts
+                .next()
+                .await
+                .map(|part| part.map(|part| (part, parts)))
+        }));
+
+        // Not before the first question: reading the terminal would stop a command in the
+        // background.
+        let mut lines = None;
+        let mut has_input = true;
+        loop {
+            let line = async { lines.get_or_insert_with(read_lines).recv().await };
+            tokio::select! {
+                part = parts.next() => match part {
+                    Some(Ok(part)) => self.show(&part)?,
+                    Some(Err(error)) => return Err(format!("the task did not complete: {error}").into()),
+                    None => return self.show_result().await,
+                },
+                line = line, if has_input && !self.questions.is_empty() => match line {
+                    Some(line) => self.answer(line.trim()).await?,
+                    None => {
+                        has_input = false;
+                        let id = &self.task.id;
+                        self.printer.note(&format!("Standard input has ended, but task {id} still waits for an answer. You can \
+                             answer in the console."));
+                    }
+                },
+            }
+        }
+    }
+
+    fn show(&mut self, part: &Value) -> Result<(), RunError> {
+        match part["type"].as_str().unwrap_or_default() {
+            "text" if part["parent"].is_null() => self.print(
+                part["seq"].as_u64().unwrap_or_default(),
+                text(&part["text"]),
+            )?,
+            "file" if part["parent"].is_null() => self.files.push((
+                part["seq"].as_u64().unwrap_or_default(),
+                serde_json::from_value(part.clone())?,
+            )),
+            "restart" => self.restart(part["keep_seq"].as_u64().unwrap_or_default())?,
+            "wait" => {
+                let is_asking = !self.questions.is_empty();
+                self.questions
+                    .extend(part["questions"].as_array().into_iter().flatten().cloned());
+                if !is_asking {
+                    self.ask();
+                }
+            }
+            "answer" => {
+                let was_asked = self
+                    .questions
+                    .front()
+                    .is_some_and(|asked| asked["id"] == part["question"]);
+                self.questions
+                    .retain(|question| question["id"] != part["question"]);
+                if was_asked {
+                    self.printer.note("The question was answered elsewhere.");
+                    self.ask();
+                }
+            }
+            _ => {}
+        }
+
+        Ok(())
+    }
+
+    fn print(&mut self, seq: u64, text: String) -> Result<(), RunError> {
+        self.printer.add(&text);
+        self.texts.push((seq, text));
+        if self.printer.flush() {
+            Ok(())
+        } else {
+            Err("cannot print the task's output, because standard output is closed".into())
+        }
+    }
+
+    fn restart(&mut self, keep_seq: u64) -> Result<(), RunError> {
+        self.files.retain(|(seq, _)| *seq <= keep_seq);
+        if self.texts.last().is_none_or(|(seq, _)| *seq <= keep_seq) {
+            return Ok(());
+        }
+
+        self.printer
+            .note("A new attempt starts over. Ignore the output so far.");
+        if !self.printer.start_over() {
+            return Err(format!(
+                "the task restarted its output. Discard the text printed so far. To get the new output, run \
+                 `muster task watch {}`",
+                self.task.id
+            )
+            .into());
+        }
+
+        let mut kept = std::mem::take(&mut self.texts)
+            .into_iter()
+            .filter(|(seq, _)| *seq <= keep_seq);
+        kept.try_for_each(|(seq, text)| self.print(seq, text))
+    }
+
+    async fn show_result(&mut self) -> Result<(), RunError> {
+        match self.task.result().await? {
+            Value::Null => {}
+            result if self.texts.is_empty() => self.print(0, format!("{result:#}\n"))?,
+            // A string most often repeats the text.
+            result if !result.is_string() && std::io::stderr().is_terminal() => {
+                self.printer.note(&format!("Result: {result}"))
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn ask(&mut self) {
+        let Some(question) = self.questions.front() else {
+            return;
+        };
+
+        let prompt = text(question.get("prompt").unwrap_or(&question["id"]));
+        let form = match question.get("schema") {
+            _ if question["kind"] == "approval" => " [y/n]".to_owned(),
+            Some(schema) => format!(" {schema}"),
+            None => String::new(),
+        };
+
+        let default = question
+            .get("default")
+            .map(|default| format!(" (default: {default})"))
+            .unwrap_or_default();
+        self.printer.note(&format!("? {prompt}{form}{default}"));
+    }
+
+    async fn answer(&mut self, line: &str) -> Result<(), RunError> {
+        if let Some(question) = self.questions.front()
+            && let Some(value) = read_answer(question, line)
+        {
+            match self.task.answer(&text(&question["id"]), value).await {
+                // The stream is about to report the other answer, or the task's end.
+                Err(error)
+                    if matches!(error.code(), Some("already_answered" | "task_not_active")) =>
+                {
+                    return Ok(());
+                }
+                answered => answered?,
+            }
+            self.questions.pop_front();
+        }
+
+        self.ask();
+        Ok(())
+    }
+}
+
+/// In a thread of its own, since the runtime would wait for a blocked read before it ends.
+pub(crate) fn read_lines() -> mpsc::Receiver<String> {
+    let (sender, lines) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let mut typed = std::io::stdin().lock().split(b'\n').map_while(Result::ok);
+        typed.try_for_each(|line| sender.blocking_send(charset::decode(&line, None).into_owned()))
+    });
+    lines
+}

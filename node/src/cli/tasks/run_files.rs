@@ -1,0 +1,90 @@
+//! The files that `muster run` gets back: saves them, or says where they can be fetched.
+
+use std::path::{Path, PathBuf};
+
+use muster_agents::Client;
+use muster_agents::client::File;
+
+use crate::cli::RunError;
+use crate::cli::common::output;
+
+/// File systems allow 255 bytes, and a number may be added.
+const NAME_BYTES_MAX: usize = 200;
+
+/// A worker chooses the name, so it must not lead out of the folder or make a hidden file.
+fn safe_name(name: &str) -> String {
+    let name = name.replace(
+        |letter: char| letter.is_control() || "/\\".contains(letter),
+        "_",
+    );
+
+    // The end has the extension.
+    let name = name[name.ceil_char_boundary(name.len().saturating_sub(NAME_BYTES_MAX))..]
+        .trim_start_matches(['.', ' ']);
+    if name.is_empty() {
+        "file".into()
+    } else {
+        name.into()
+    }
+}
+
+/// Never the path of an existing file.
+fn free_path(folder: &Path, name: &str) -> PathBuf {
+    let (stem, extension) = name.rfind('.').map_or((name, ""), |dot| name.split_at(dot));
+    let mut path = folder.join(name);
+    let mut number = 1;
+    while path.symlink_metadata().is_ok() {
+        number += 1;
+        path = folder.join(format!("{stem}-{number}{extension}"));
+    }
+    path
+}
+
+pub(crate) async fn deliver(
+    client: &Client,
+    file: &File,
+    folder: Option<&Path>,
+) -> Result<(), RunError> {
+    let is_stored = file.url.starts_with("muster:file:");
+    let is_inline = file.url.starts_with("data:");
+    let name = safe_name(&file.name);
+    let note = match folder.filter(|_| is_stored || is_inline) {
+        Some(folder) => {
+            std::fs::create_dir_all(folder)?;
+            let path = free_path(folder, &name);
+            Box::pin(client.download(file, &path)).await?;
+            format!("Saved {}", path.display())
+        }
+        None if is_stored => format!("File {name}: {}", Box::pin(client.file_url(file)).await?),
+        None if is_inline => {
+            format!("File {name} was not saved. Use --save-to FOLDER to save files.")
+        }
+        None => format!("File {name}: {}", file.url),
+    };
+    output::note(&output::printable(&note));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_saved_file_stays_in_its_folder_and_replaces_none() {
+        assert_eq!(
+            ["../../a\nb.txt", ".env", "..", "Grüße.pdf"].map(safe_name),
+            ["_.._a_b.txt", "env", "file", "Grüße.pdf"]
+        );
+        assert_eq!(
+            safe_name(&format!("{}.pdf", "ü".repeat(300))),
+            format!("{}.pdf", "ü".repeat(98))
+        );
+
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("a.txt"), "").unwrap();
+        assert_eq!(
+            free_path(folder.path(), "a.txt"),
+            folder.path().join("a-2.txt")
+        );
+    }
+}

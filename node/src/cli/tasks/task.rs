@@ -1,0 +1,155 @@
+//! `muster task`: shows, watches, cancels, retries, reassigns or deletes one task.
+
+use clap::{Args, Subcommand};
+use http::Method;
+use muster_protocol::base::ids::{AgentId, TaskId};
+use serde_json::json;
+
+use super::{task_report, watch};
+use crate::cli::admin::lists;
+use crate::cli::common::output;
+use crate::cli::{RunError, Server, print};
+
+#[derive(Subcommand)]
+pub(crate) enum TaskCommand {
+    /// Show a task's attempts, waits, steps, payments, child tasks and output.
+    Show(Target),
+    /// Print a task's output as it arrives, and reconnect if the connection is lost. The command fails if the task
+    /// fails.
+    Watch {
+        #[command(flatten)]
+        target: Target,
+        /// Start after the chunk with this sequence number.
+        #[arg(long, value_name = "SEQ", default_value = "0", value_parser = watch::parse_position)]
+        after: String,
+    },
+    /// Cancel an open task.
+    Cancel {
+        #[command(flatten)]
+        target: Target,
+        /// Also cancel every open descendant, including the descendants of child tasks that have completed.
+        #[arg(long)]
+        descendants: bool,
+    },
+    /// Retry a failed or cancelled task. The retry is a new task that skips the steps that already finished.
+    Retry {
+        #[command(flatten)]
+        target: Target,
+        /// The name or number of the first step to run again. Use `start` to run all steps again.
+        #[arg(long, value_name = "STEP")]
+        from: Option<String>,
+    },
+    /// Delete a task that has ended, including its output and child tasks.
+    #[command(alias = "remove")]
+    Delete(Target),
+    /// Assign a pending task to another agent.
+    Reassign {
+        #[command(flatten)]
+        target: Target,
+        /// The id of the agent that should run the task.
+        #[arg(value_parser = lists::agent_id)]
+        agent: AgentId,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct Target {
+    /// The id of the task.
+    #[arg(value_parser = task_id)]
+    id: TaskId,
+    /// Print the result as a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(crate) fn task_id(text: &str) -> Result<TaskId, &'static str> {
+    text.trim()
+        .parse()
+        .map_err(|_| "must be an id from `muster tasks`")
+}
+
+pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
+    let (target, action, done, body) = match command {
+        TaskCommand::Show(Target { id, json, server }) => {
+            let mut answer = server
+                .client()?
+                .envelope(&format!("/api/v1/admin/tasks/{id}"))
+                .await?;
+            let now = output::timestamp(&answer["meta"]["timestamp"]).unwrap_or_default();
+            let task = answer["data"].take();
+            print(&if json {
+                output::json_array(vec![task])
+            } else {
+                task_report::render(&task, now)
+            });
+            return Ok(());
+        }
+        TaskCommand::Watch { target, after } => {
+            return watch::run(&target.server.client()?, target.id, after, target.json).await;
+        }
+        TaskCommand::Delete(Target { id, json, server }) => {
+            let removed = server
+                .client()?
+                .send(Method::DELETE, &format!("/api/v1/tasks/{id}"), None)
+                .await?;
+            print(&if json {
+                output::json_array(vec![removed])
+            } else {
+                format!("Deleted task {id}")
+            });
+            return Ok(());
+        }
+        TaskCommand::Cancel {
+            target,
+            descendants,
+        } => (
+            target,
+            "cancel",
+            "Cancelled",
+            if descendants {
+                json!({ "descendants": true })
+            } else {
+                json!({})
+            },
+        ),
+        TaskCommand::Retry { target, from } => {
+            let from = from.map(|from| {
+                from.parse::<u32>()
+                    .map_or(json!(from), |number| json!(number))
+            });
+            (
+                target,
+                "retry",
+                "Retried as",
+                from.map_or(json!({}), |from| json!({ "from": from })),
+            )
+        }
+        TaskCommand::Reassign { target, agent } => (
+            target,
+            "reassign",
+            "Reassigned",
+            json!({ "provider_agent_id": agent }),
+        ),
+    };
+
+    let path = format!("/api/v1/admin/tasks/{}/{action}", target.id);
+    let task = target
+        .server
+        .client()?
+        .send(Method::POST, &path, Some(&body))
+        .await?;
+    let done = if task["existed"] == true {
+        "Already retried as"
+    } else {
+        done
+    };
+
+    if target.json {
+        print(&output::json_array(vec![task]));
+    } else {
+        print(&format!("{done} task {}", output::text(&task["id"])));
+    }
+    Ok(())
+}

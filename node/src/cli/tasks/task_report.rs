@@ -1,0 +1,305 @@
+//! `muster task show`: a task's state, timeline, steps, payments, children and answer as text.
+
+use muster_protocol::base::time::Timestamp;
+use serde_json::Value;
+
+use crate::cli::admin::lists::{TASKS, agent_name, shown_tags, task_status, took};
+use crate::cli::common::output;
+use crate::cli::common::output::{printable, text};
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn prompt(question: &Value) -> String {
+    text(question.get("prompt").unwrap_or(&question["id"]))
+}
+
+fn scheduled_by(schedule: &Value) -> String {
+    if schedule.is_null() {
+        return text(schedule);
+    }
+    format!(
+        "{}, due at {}",
+        text(&schedule["name"]),
+        text(&schedule["due_at"])
+    )
+}
+
+fn triggered_by(trigger: &Value) -> String {
+    if trigger.is_null() {
+        return text(trigger);
+    }
+
+    let id = trigger["message_id"]
+        .as_str()
+        .map(|id| format!(" {id}"))
+        .unwrap_or_default();
+    format!(
+        "{}{id} from {}",
+        text(&trigger["kind"]),
+        agent_name(&trigger["from"])
+    )
+}
+
+/// What a task costs, who gets that, and where the money is.
+fn payment(task: &Value) -> String {
+    let payment = &task["payment"];
+    if payment.is_null() {
+        return text(payment);
+    }
+
+    let price = payment["up_to"]
+        .as_str()
+        .map_or_else(|| text(&payment["price"]), |most| format!("up to {most}"));
+    let payee = if task["provider"].is_null() {
+        "any worker".to_owned()
+    } else {
+        agent_name(&task["provider"])
+    };
+
+    let agreement = payment["agreement_id"]
+        .as_str()
+        .map(|id| format!(" under agreement {id}"))
+        .unwrap_or_default();
+    let parts: Vec<String> = [
+        ("paid", "paid"),
+        ("held", "in escrow"),
+        ("refunded", "refunded"),
+    ]
+    .into_iter()
+    .filter(|(field, _)| payment[*field] != "0")
+    .map(|(field, state)| format!("{} {state}", text(&payment[field])))
+    .collect();
+
+    let state = if payment["escrow"] == "none" {
+        "settled outside Muster".to_owned()
+    } else {
+        parts.join(", ")
+    };
+    format!(
+        "{price} from {} to {payee}{agreement}: {state}",
+        agent_name(&task["client"])
+    )
+}
+
+fn payment_line(child: &Value) -> String {
+    format!(
+        "{}  {}  {}",
+        text(&child["id"]),
+        text(&child["capability"]),
+        payment(child)
+    )
+}
+
+fn period_line(period: &Value) -> String {
+    let agent = period
+        .get("worker")
+        .filter(|agent| !agent.is_null())
+        .map(|agent| agent_name(agent) + " ");
+    let name = period["worker_name"]
+        .as_str()
+        .map(|name| format!("({name}) "));
+    let worker: String = agent.into_iter().chain(name).collect();
+    let [title, explanation] = ["title", "explanation"].map(|field| text(&period[field]));
+    format!(
+        "{title:<12}{:>11}  {worker}{explanation}",
+        took(&period["duration_ms"])
+    )
+    .trim_end()
+    .into()
+}
+
+fn cleanup_line(cleanup: &Value) -> String {
+    let condition = if cleanup["when"] == "unsuccessful" {
+        " (only if unsuccessful)"
+    } else {
+        ""
+    };
+    let task = cleanup["task_id"]
+        .as_str()
+        .map(|id| format!("  {id}"))
+        .unwrap_or_default();
+
+    let status = text(cleanup.get("task_status").unwrap_or(&cleanup["status"]));
+    format!(
+        "{status:<12}{}{condition}{task}",
+        text(&cleanup["capability"])
+    )
+}
+
+fn step_line(step: &Value) -> String {
+    let notes = [
+        step["tries"]
+            .as_u64()
+            .filter(|tries| *tries > 1)
+            .map(|tries| format!("{tries} tries")),
+        step["attempt"]
+            .is_null()
+            .then(|| "from the earlier task".into()),
+        (step["left_behind"] == true).then(|| "left behind by a replay".into()),
+        step["error_reason"].as_str().map(Into::into),
+    ];
+
+    let [number, status, kind, name] =
+        ["number", "status", "kind", "name"].map(|field| text(&step[field]));
+    let notes: String = notes
+        .into_iter()
+        .flatten()
+        .map(|note: String| format!("; {note}"))
+        .collect();
+
+    format!(
+        "{number:>6}  {status:<10}{:>11}  {kind} {name}{notes}",
+        took(&step["duration_ms"])
+    )
+}
+
+fn event_line(event: &Value) -> String {
+    let [number, at, name] = ["number", "at", "name"].map(|field| text(&event[field]));
+    let state = if event["taken"] == true {
+        "taken"
+    } else {
+        "not taken"
+    };
+
+    let source = if event["callback"] == true {
+        " (callback)"
+    } else {
+        ""
+    };
+    format!(
+        "{number:>6}  {state:<10}{at}  {name}{source}  {}",
+        text(&event["text"])
+    )
+}
+
+/// The lists of a task that are not empty, each under its heading.
+fn lists(task: &Value) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut add = |heading: String, list: &Value, line: fn(&Value) -> String| {
+        if !items(list).is_empty() {
+            lines.extend([String::new(), heading]);
+            lines.extend(items(list).iter().map(line));
+        }
+    };
+    add(
+        format!("Steps ({}):", task["step_count"]),
+        &task["steps"],
+        step_line,
+    );
+
+    let priced = &task["priced_children"];
+    let count = &task["priced_child_count"];
+    let shown = items(priced).len();
+    let part = if *count == shown {
+        String::new()
+    } else {
+        format!("the newest {shown} of ")
+    };
+
+    add(
+        format!("Payments for children ({part}{count}):"),
+        priced,
+        payment_line,
+    );
+    add("Cleanups:".into(), &task["cleanups"], cleanup_line);
+    add("Events:".into(), &task["events"], event_line);
+    add("Log:".into(), &task["logs"], log_line);
+    lines
+}
+
+fn log_line(line: &Value) -> String {
+    let step = line["step"]
+        .as_str()
+        .map(|name| format!("[{name}] "))
+        .unwrap_or_default();
+    format!(
+        "{} {:<7} {step}{}",
+        text(&line["at"]),
+        text(&line["level"]),
+        text(&line["message"])
+    )
+}
+
+pub(crate) fn render(task: &Value, now: Timestamp) -> String {
+    let facts = [
+        ("Task", text(&task["id"])),
+        ("Status", task_status(task)),
+        ("Waits for", text(&task["awaited_events"])),
+        ("Capability", text(&task["capability"])),
+        ("Client", agent_name(&task["client"])),
+        ("End user", text(&task["external_client"])),
+        ("Schedule", scheduled_by(&task["schedule"])),
+        ("Trigger", triggered_by(&task["trigger"])),
+        ("Cleanup of", text(&task["cleanup_of"])),
+        ("Payment", payment(task)),
+        ("Tags", shown_tags(&task["tags"])),
+        ("Input", text(&task["preview"])),
+        ("Took", took(&task["duration_ms"])),
+        ("Usage", shown_tags(&task["usage"]["own"])),
+        (
+            "Whole tree",
+            shown_tags(
+                Some(&task["usage"]["tree"])
+                    .filter(|tree| **tree != task["usage"]["own"])
+                    .unwrap_or(&Value::Null),
+            ),
+        ),
+        ("Budget", shown_tags(&task["usage"]["budget"])),
+        ("Error", text(&task["error_reason"])),
+        ("Failed step", text(&task["failed_step"])),
+    ];
+
+    let questions = items(&task["questions"])
+        .iter()
+        .map(|open| ("Question", prompt(open)));
+    let facts = facts
+        .into_iter()
+        .chain(questions)
+        .filter(|(_, value)| value != "-");
+    let mut lines: Vec<String> = facts
+        .map(|(name, value)| format!("{name:<12}{value}"))
+        .collect();
+    lines.push(String::new());
+    lines.extend(items(&task["periods"]).iter().map(period_line));
+    lines.extend(lists(task));
+
+    // A line break in a user's text would look like another fact.
+    for line in &mut lines {
+        *line = line.replace('\n', " ");
+    }
+
+    if task["child_count"] != 0 {
+        lines.push(format!(
+            "\nChildren ({}):\n{}",
+            task["child_count"],
+            output::table(TASKS, items(&task["children"]), now)
+        ));
+    }
+
+    if task["parts"].is_null() {
+        lines.push("\nThe answer is not shown here. Read it with `muster task watch`.".into());
+    }
+
+    let answer = items(&task["parts"])
+        .iter()
+        .filter_map(|part| match part["type"].as_str()? {
+            "text" => Some(text(&part["text"])),
+            "tool_call" => Some(format!("\n[tool {}]\n", text(&part["name"]))),
+            "wait" => Some(
+                items(&part["questions"])
+                    .iter()
+                    .map(|asked| format!("\n[asks: {}]\n", prompt(asked)))
+                    .collect(),
+            ),
+            "answer" => Some(format!(
+                "[answer: {}]\n",
+                text(part.get("value").unwrap_or(&part["error"]))
+            )),
+            "data" if part["name"] == "output" => Some(format!("{:#}", part["data"])),
+            _ => None,
+        });
+    lines.push(format!("\n{}", answer.collect::<String>().trim()));
+    printable(&lines.join("\n"))
+}

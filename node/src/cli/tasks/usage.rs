@@ -1,0 +1,89 @@
+//! `muster usage`: what tasks have used, for each value of a tag and each day or hour.
+
+use clap::Args;
+use http::Method;
+use muster_protocol::base::time::Timestamp;
+use serde_json::{Value, json};
+
+use crate::cli::admin::lists::parameter;
+use crate::cli::common::input;
+use crate::cli::common::output;
+use crate::cli::common::output::Column;
+use crate::cli::common::output::Format::Text;
+use crate::cli::{RunError, Server, print};
+
+const COLUMNS: &[Column] = &[
+    ("FROM", "/at", Text),
+    ("VALUE", "/value", Text),
+    ("METER", "/meter", Text),
+    ("AMOUNT", "/amount", Text),
+];
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    /// Show a separate total for each value of this tag, such as org, capability or user.
+    #[arg(long, value_name = "TAG")]
+    per: Option<String>,
+    /// Show a separate total for each hour or day, in UTC.
+    #[arg(long, value_parser = ["hour", "day"])]
+    every: Option<String>,
+    /// Include only tasks with this tag. You can repeat this flag.
+    #[arg(long = "tag", value_name = "NAME=VALUE")]
+    tags: Vec<String>,
+    /// Include only usage since this time. Pass an age such as 2h, a date or a timestamp.
+    #[arg(long, value_name = "TIME", default_value = "30d")]
+    since: String,
+    /// Include only usage before this time. The formats are the same as for --since.
+    #[arg(long, value_name = "TIME")]
+    before: Option<String>,
+    /// Print the result as a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(crate) async fn run(
+    Arguments {
+        per,
+        every,
+        tags,
+        since,
+        before,
+        json,
+        server,
+    }: Arguments,
+) -> Result<(), RunError> {
+    let tags = Some(Value::from(input::tags_of("--tag", &tags)?).to_string());
+    let fields = [
+        ("since", Some(since)),
+        ("before", before),
+        ("per", per),
+        ("every", every),
+        ("tags", tags),
+    ];
+    let query: String = fields
+        .iter()
+        .map(|(name, value)| parameter(name, value.as_deref()))
+        .collect();
+
+    let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));
+    let sums: Vec<Value> =
+        serde_json::from_value(server.client()?.send(Method::GET, &path, None).await?)?;
+    if json {
+        print(&output::json_array(sums));
+        return Ok(());
+    }
+
+    // A row for each meter, since a cell has little room.
+    let rows = sums.iter().flat_map(|sum| {
+        let amounts = sum["amounts"].as_object().into_iter().flatten();
+        amounts.map(|(meter, amount)| json!({ "at": sum["at"], "value": sum["value"], "meter": meter, "amount": amount }))
+    });
+    print(&output::table(
+        COLUMNS,
+        &rows.collect::<Vec<_>>(),
+        Timestamp::default(),
+    ));
+    Ok(())
+}

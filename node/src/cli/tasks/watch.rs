@@ -1,0 +1,270 @@
+//! `muster task watch`: follows a task's event stream across reconnects. Output goes to standard
+//! output and notices to standard error, so a redirect captures exactly what the provider wrote.
+
+use std::fs::File;
+use std::io::{IsTerminal, Seek, SeekFrom};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use muster_agents::http_client::HttpClient;
+use muster_agents::sse::Event;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::streams::generation::split_event_id;
+use muster_protocol::wire::topic::event::{
+    STREAM_CHUNK, STREAM_DONE, STREAM_ERROR, STREAM_RESTART,
+};
+use serde_json::json;
+
+use crate::cli::common::output;
+use crate::cli::{RunError, asked_to_stop};
+
+/// Consecutive reconnects before giving up. With the growing pause they take five minutes or more.
+const RECONNECTS_MAX: u32 = 70;
+const PAUSE_STEP: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+pub(crate) struct Printer {
+    json: bool,
+    is_terminal: bool,
+    has_written: bool,
+    /// Whether the output ends in the middle of a line.
+    mid_line: bool,
+    /// The newest seq when the stream was joined.
+    joined_seq: u64,
+    /// Redirected output up to `joined_seq` is held back, since a later attempt may already have
+    /// replaced it.
+    held: String,
+    /// Standard output if it is a file, and its length before this command.
+    file: Option<(File, u64)>,
+}
+
+fn output_file() -> Option<(File, u64)> {
+    let file = File::from(std::io::stdout().as_fd().try_clone_to_owned().ok()?);
+    let length = file
+        .metadata()
+        .ok()
+        .filter(std::fs::Metadata::is_file)?
+        .len();
+    Some((file, length))
+}
+
+/// Checks the value of `--after`: a seq, or the id of an event.
+pub(crate) fn parse_position(text: &str) -> Result<String, &'static str> {
+    match split_event_id(text).0.parse::<u64>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err("must be a sequence number, which is a whole number of 0 or more"),
+    }
+}
+
+pub(crate) async fn run(
+    client: &HttpClient,
+    task: TaskId,
+    mut position: String,
+    json: bool,
+) -> Result<(), RunError> {
+    let mut printer = Printer::new(json);
+    let ended = tokio::select! {
+        ended = Box::pin(follow(client, task, &mut position, &mut printer)) => Some(ended),
+        () = asked_to_stop() => None,
+    };
+    printer.flush();
+    printer.end_line();
+    if json && (printer.has_written || ended.is_none()) {
+        output::write(if printer.has_written { "\n]\n" } else { "[]\n" });
+    }
+
+    ended.unwrap_or_else(|| {
+        Err(format!(
+            "stopped watching the task. To resume the output where it stopped, run the command again with \
+         --after {position}"
+        )
+        .into())
+    })
+}
+
+async fn follow(
+    client: &HttpClient,
+    task: TaskId,
+    position: &mut String,
+    printer: &mut Printer,
+) -> Result<(), RunError> {
+    let path = format!("/api/v1/tasks/{task}/stream");
+    let is_resumed = position.as_str() != "0";
+    let mut failures = 0;
+    while failures < RECONNECTS_MAX {
+        match client.events(&path, position).await {
+            Ok(mut events) => {
+                while let Some(event) = events
+                    .next()
+                    .await
+                    .filter(|event| event.name != "stream.interrupted")
+                {
+                    failures = 0;
+                    if !printer.show(&event) || event.name == STREAM_DONE {
+                        return Ok(());
+                    }
+
+                    if event.name == STREAM_ERROR {
+                        let error = &event.data["error"];
+                        let why = output::text(
+                            error
+                                .get("message")
+                                .filter(|message| message.is_string())
+                                .unwrap_or(error),
+                        );
+                        return Err(format!("the task did not complete: {why}").into());
+                    }
+
+                    if event.name == STREAM_RESTART && event.data["restored"] == true {
+                        *position = "0".to_owned();
+                        // The output of an earlier command cannot be taken back.
+                        if is_resumed {
+                            return Err(
+                                "the store was restored from a backup, so the task's output may have \
+                                 changed. Discard the earlier output. Then watch again with --after 0"
+                                    .into(),
+                            );
+                        }
+                    }
+
+                    // A pipe, or the output of an earlier command, would get both attempts with
+                    // nothing between them.
+                    let joins_attempts = is_resumed && !printer.shows_restarts();
+                    if event.name == STREAM_RESTART && (!printer.start_over() || joins_attempts) {
+                        return Err(
+                            "the task started over. Discard the text printed so far. To get the new \
+                             output, run the command again with --after 0"
+                                .into(),
+                        );
+                    }
+
+                    if let Some(id) = event.id {
+                        *position = id;
+                    }
+                }
+            }
+            // A failure of the first connection is more likely a wrong address than an outage.
+            Err(error) if failures > 0 && error.is_transient() => {}
+            Err(error) => return Err(error.into()),
+        }
+
+        if failures == 0 {
+            printer.note("Connection lost; reconnecting.");
+        }
+
+        failures += 1;
+        tokio::time::sleep(PAUSE_MAX.min(PAUSE_STEP * failures)).await;
+    }
+
+    Err(format!(
+        "the node is still unavailable. Wait until `muster ready` succeeds, then run this command again \
+         with --after {position}"
+    )
+    .into())
+}
+
+impl Printer {
+    pub fn new(json: bool) -> Self {
+        Self {
+            json,
+            is_terminal: std::io::stdout().is_terminal(),
+            has_written: false,
+            mid_line: false,
+            joined_seq: 0,
+            held: String::new(),
+            file: output_file(),
+        }
+    }
+
+    /// Holds output until the next flush.
+    pub fn add(&mut self, text: &str) {
+        if self.is_terminal {
+            self.held += &output::printable(text);
+        } else {
+            self.held += text;
+        }
+    }
+
+    /// Returns false if standard output is closed.
+    fn show(&mut self, Event { name, data, .. }: &Event) -> bool {
+        if self.json {
+            let separator = if std::mem::replace(&mut self.has_written, true) {
+                ","
+            } else {
+                "["
+            };
+            let item = json!({ "event": name, "data": data });
+            return output::write(&output::printable(&format!("{separator}\n{item}")));
+        }
+
+        if name == "stream.joined" {
+            self.joined_seq = data["seq"].as_u64().unwrap_or_default();
+        }
+
+        match name.as_str() {
+            STREAM_CHUNK => {
+                self.add(&output::text(data.get("content").unwrap_or(data)));
+                let is_behind = data["seq"].as_u64().is_some_and(|seq| seq < self.joined_seq);
+                return is_behind && !self.is_terminal || self.flush();
+            }
+            "stream.joined" if data["truncated"] == true => self.note("Earlier output is no longer stored."),
+            "stream.joined" if data["status"] == "pending" => self.note(
+                "The task is pending. Run `muster agents --status online` to see which agents could \
+                     run it.",
+            ),
+            STREAM_RESTART if self.is_terminal => {
+                self.note("A new attempt starts over. Ignore the output above.")
+            }
+            STREAM_RESTART => self.note("A new attempt starts over."),
+            "task.stalled" => {
+                self.note("The provider is offline. Wait for it to reconnect, or run `muster task cancel`.")
+            }
+            "task.resumed" => self.note("The provider is back online."),
+            STREAM_DONE => self.note(&format!("Completed: {}", data["result"])),
+            _ => {}
+        }
+
+        true
+    }
+
+    /// Writes the held output. Returns false if standard output is closed.
+    pub fn flush(&mut self) -> bool {
+        let text = std::mem::take(&mut self.held);
+        if !text.is_empty() {
+            self.has_written = true;
+            self.mid_line = !text.ends_with('\n');
+        }
+        output::write(&text)
+    }
+
+    /// Whether a reader of the output can see where a new attempt begins.
+    fn shows_restarts(&self) -> bool {
+        self.json || self.is_terminal
+    }
+
+    /// Takes back the output of earlier attempts. Returns false if it has gone into a pipe.
+    pub fn start_over(&mut self) -> bool {
+        self.held.clear();
+        if self.shows_restarts() || !self.has_written {
+            return true;
+        }
+        let Some((file, length)) = &mut self.file else {
+            return false;
+        };
+        file.set_len(*length)
+            .and_then(|()| file.seek(SeekFrom::Start(*length)))
+            .is_ok()
+    }
+
+    pub fn note(&mut self, text: &str) {
+        self.end_line();
+        output::note(text);
+    }
+
+    pub fn end_line(&mut self) {
+        if std::mem::take(&mut self.mid_line) {
+            // On standard error, so that redirected output stays exact.
+            output::note("");
+        }
+    }
+}

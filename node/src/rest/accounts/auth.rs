@@ -1,0 +1,148 @@
+//! Sessions and key rotation.
+
+use muster_actors::ports::store::StoreError;
+use muster_protocol::agents::account::{CredentialKind, Owner, Secret};
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::time::Timestamp;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::app::App;
+use crate::auth::{Caller, Terms};
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::revealed::Revealed;
+use crate::rest::common::extract::State;
+use crate::rest::common::views::{Envelope, Issued, Refusals, Revoked};
+
+/// A session.
+#[derive(Serialize, ToSchema)]
+pub struct Session {
+    /// Send as `Authorization: Bearer`, or as `session_token` when connecting. Shown only once.
+    #[schema(value_type = String)]
+    token: Revealed,
+    /// Expiry time.
+    expires_at: Timestamp,
+    /// The agent of a session.
+    agent: SessionAgent,
+}
+
+/// The agent of a session.
+#[derive(Serialize, ToSchema)]
+pub struct SessionAgent {
+    id: muster_protocol::base::ids::AgentId,
+    name: String,
+}
+
+/// Opens an agent session that has the scopes of the caller's credential and does not outlive it.
+pub async fn open_session(
+    app: &App,
+    caller: &Caller,
+    ttl_ms: i64,
+) -> Result<(Secret, Timestamp), Refused> {
+    let agent = caller.acting()?;
+    let expires_at = app.core.environment.now().plus_ms(ttl_ms);
+    let expires_at = caller
+        .principal
+        .expires_at
+        .map_or(expires_at, |end| end.min(expires_at));
+    let parent = Some(caller.principal.credential);
+    let terms = Terms {
+        scopes: caller.principal.scopes,
+        expires_at: Some(expires_at),
+        parent,
+        ..Terms::default()
+    };
+    let (credential, secret) =
+        app.auth
+            .issue(CredentialKind::Session, Owner::Agent(agent.id), terms);
+    let created = app
+        .core
+        .accounts
+        .add_credential(credential, secret.hash())
+        .await;
+    created.map_err(|error| match error {
+        // The key has been revoked meanwhile.
+        StoreError::NotFound => ErrorCode::Unauthenticated.into(),
+        other => Refused::from(other),
+    })?;
+
+    Ok((secret, expires_at))
+}
+
+/// Exchanges an agent's key for a session.
+#[utoipa::path(post, path = "/api/v1/auth/authenticate", responses((status = 200, body = Envelope<Session>), Refusals))]
+pub async fn authenticate(app: State, caller: Caller) -> Handled {
+    if caller.principal.kind != CredentialKind::AgentKey {
+        return Err(ErrorCode::Forbidden.into());
+    }
+
+    let agent = caller.acting()?;
+    let (secret, expires_at) =
+        open_session(&app, &caller, app.config.accounts.session_ttl_ms).await?;
+    Answer::ok(&Session {
+        token: Revealed::from(&secret),
+        expires_at,
+        agent: SessionAgent {
+            id: agent.id,
+            name: agent.name.clone(),
+        },
+    })
+}
+
+/// Ends the session that the request is made with; its sockets close.
+#[utoipa::path(delete, path = "/api/v1/auth/logout", responses((status = 200, body = Envelope<Revoked>), Refusals))]
+pub async fn logout(app: State, caller: Caller) -> Handled {
+    if caller.principal.kind != CredentialKind::Session {
+        return Err(ErrorCode::Forbidden.into());
+    }
+
+    let owner = owner(&caller)?;
+    let (revoked, _) = app
+        .core
+        .accounts
+        .revoke(owner, caller.principal.credential, false, "logged out")
+        .await?;
+
+    Answer::ok(&Revoked {
+        revoked: true,
+        connections_closed: None,
+        credentials: revoked,
+    })
+}
+
+/// Rotates the key used for this request.
+///
+/// The old key stops working immediately, and its sockets close. Keys and webhooks created with the old key are
+/// transferred to the new key. To disable them too, revoke the key instead.
+#[utoipa::path(post, path = "/api/v1/auth/rotate-key", responses((status = 200, body = Envelope<Issued>), Refusals))]
+pub async fn rotate_key(app: State, caller: Caller) -> Handled {
+    if caller.principal.kind == CredentialKind::Session {
+        return Err(ErrorCode::Forbidden.into());
+    }
+
+    let old = caller.principal.credential;
+    let scopes = caller.principal.scopes;
+    let expires_at = caller.principal.expires_at;
+    let terms = Terms {
+        scopes,
+        expires_at,
+        ..Terms::default()
+    };
+    let (credential, secret) = app
+        .auth
+        .issue(caller.principal.kind, owner(&caller)?, terms);
+    let credential = app
+        .core
+        .accounts
+        .rotate(old, credential, secret.hash())
+        .await?;
+    Answer::ok(&Issued::new(&credential, &secret))
+}
+
+fn owner(caller: &Caller) -> Result<Owner, Refused> {
+    match (caller.principal.user, caller.principal.agent) {
+        (Some(user), _) => Ok(Owner::User(user)),
+        (None, Some(agent)) => Ok(Owner::Agent(agent)),
+        (None, None) => Err(ErrorCode::Forbidden.into()),
+    }
+}

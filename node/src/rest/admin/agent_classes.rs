@@ -1,0 +1,99 @@
+//! The operator's view of the classes of hosted agents.
+
+use muster_actors::ports::store::AgentClass;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::UserId;
+use muster_protocol::hosted::frame::Access;
+use muster_protocol::hosted::names;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::app::App;
+use crate::http::answer::{Answer, Handled};
+use crate::rest::common::extract::{Body, Id, Operator, State};
+use crate::rest::common::views::{Envelope, Refusals, Removed};
+
+/// A class of hosted agents.
+#[derive(Serialize, ToSchema)]
+pub struct AgentClassView {
+    /// The class name as it appears in URLs.
+    class: String,
+    /// A user, or an agent without an owner.
+    owner_id: UserId,
+    /// The access rule that the class's hosts declare. A stricter rule from a former owner takes precedence.
+    access: Access,
+    /// Instances that are awake or have stored something.
+    instances: u64,
+    /// Connected hosts that serve it.
+    hosts: usize,
+}
+
+/// The new owner of a class.
+#[derive(Deserialize, ToSchema)]
+pub struct AgentClassOwner {
+    /// The id of a user or an agent. If the agent belongs to a user, that user becomes the owner.
+    owner_id: UserId,
+    /// Whether existing instances keep their access rule when the new owner declares a less strict rule. Default: true.
+    keep_access: Option<bool>,
+}
+
+fn shown(app: &App, class: &AgentClass) -> Handled {
+    Answer::ok(&AgentClassView {
+        class: class.name.to_string(),
+        owner_id: UserId::from_bytes(class.owner),
+        access: app.hosted.offers.access(class),
+        instances: class.instances,
+        hosts: app.hosted.offers.count_hosts(&class.name),
+    })
+}
+
+/// Returns a class of hosted agents.
+#[utoipa::path(get, path = "/api/v1/admin/agent-classes/{class}",
+    params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
+    responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
+pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
+    let name = names::class(&name).ok_or(ErrorCode::NotFound)?;
+    shown(
+        &app,
+        &app.hosted
+            .classes
+            .get_stored(name)
+            .await?
+            .ok_or(ErrorCode::NotFound)?,
+    )
+}
+
+/// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer
+/// takes three seconds, disconnects the class's hosts and clients, and deletes its timers.
+#[utoipa::path(put, path = "/api/v1/admin/agent-classes/{class}", request_body = AgentClassOwner,
+    params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
+    responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
+pub async fn assign_agent_class(
+    app: State,
+    _: Operator,
+    Id(name): Id<String>,
+    Body(new): Body<AgentClassOwner>,
+) -> Handled {
+    let name = names::class(&name)
+        .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "class", names::CLASS_RULE))?;
+    let class = app
+        .hosted
+        .classes
+        .assign(name, new.owner_id, new.keep_access.unwrap_or(true))
+        .await?;
+    shown(&app, &class)
+}
+
+/// Deletes a class of hosted agents with all its instances.
+///
+/// Its hosts and clients are disconnected. Any host can then register the class name.
+#[utoipa::path(delete, path = "/api/v1/admin/agent-classes/{class}",
+    params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
+    app.hosted
+        .classes
+        .delete(names::class(&name).ok_or(ErrorCode::NotFound)?)
+        .await?;
+    Answer::ok(&Removed { removed: true })
+}

@@ -1,0 +1,164 @@
+//! Analytics over REST: the same data as on the `analytics:…` topics.
+
+use muster_actors::reports::analytics::{FigureScope, Series};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::join_rules::may_see_figures;
+use muster_protocol::reports::analytics::{
+    HeatmapView, Interval, Metric, MetricsView, Period, Point, RevenueView,
+};
+use muster_protocol::wire::topic::AnalyticsScope;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::common::extract::{AgentInPath, Operator, Params, State};
+use crate::rest::common::views::{Envelope, Refusals};
+
+/// Over which time.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct PeriodParams {
+    /// `1h`, `24h` (default), `7d`, `30d`, `90d` or `all`.
+    period: Option<String>,
+}
+
+/// What, over which time, and how finely.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct SeriesParams {
+    /// Name of the metric.
+    metric: String,
+    /// `1h`, `24h` (default), `7d`, `30d`, `90d` or `all`.
+    period: Option<String>,
+    /// `minute`, `hour` or `day`. The server uses a longer interval if there would be more than 1000 points.
+    interval: Option<Interval>,
+}
+
+/// A time series.
+#[derive(Serialize, ToSchema)]
+pub struct SeriesView {
+    pub metric: &'static str,
+    pub interval: Interval,
+    pub points: Vec<Point>,
+}
+
+/// Checks that the caller may see this agent's figures; otherwise `not_found`.
+async fn visible(app: &App, caller: &Caller, agent: AgentId) -> Result<FigureScope, Refused> {
+    let owner = app.core.agents.owner_of(agent).await?;
+    may_see_figures(&caller.principal, AnalyticsScope::Agent(Some(agent)), owner)
+        .map_err(|_| Refusal::from(ErrorCode::NotFound))?;
+    Ok(FigureScope::Agent(agent))
+}
+
+/// The subject and period of an analytics request.
+async fn asked(
+    app: &App,
+    caller: &Caller,
+    agent: AgentId,
+    period: Option<&str>,
+) -> Result<(FigureScope, Period), Refused> {
+    Ok((visible(app, caller, agent).await?, Period::parse(period)?))
+}
+
+/// Returns an agent's metric totals.
+///
+/// Access is limited to the agent and its owner.
+#[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/metrics", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
+    responses((status = 200, body = Envelope<MetricsView>), Refusals))]
+pub async fn metrics(
+    app: State,
+    caller: Caller,
+    AgentInPath(agent): AgentInPath,
+    Params(params): Params<PeriodParams>,
+) -> Handled {
+    let (whose, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
+    Answer::ok(&app.core.analytics.metrics(whose, period).await?)
+}
+
+/// Returns metric totals across all agents.
+///
+/// Requires the operator token.
+#[utoipa::path(get, path = "/api/v1/admin/analytics/metrics", params(PeriodParams),
+    responses((status = 200, body = Envelope<MetricsView>), Refusals))]
+pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
+    let period = Period::parse(params.period.as_deref())?;
+    Answer::ok(
+        &app.core
+            .analytics
+            .metrics(FigureScope::Everybody, period)
+            .await?,
+    )
+}
+
+/// Returns the revenue of all agents.
+///
+/// Requires the operator token.
+#[utoipa::path(get, path = "/api/v1/admin/analytics/revenue", params(PeriodParams),
+    responses((status = 200, body = Envelope<RevenueView>), Refusals))]
+pub async fn all_revenue(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
+    let period = Period::parse(params.period.as_deref())?;
+    Answer::ok(
+        &app.core
+            .analytics
+            .revenue(FigureScope::Everybody, period)
+            .await?,
+    )
+}
+
+/// Returns one of an agent's metrics as a time series.
+#[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/time-series", params(("id" = AgentId, Path, description = "The agent."), SeriesParams),
+    responses((status = 200, body = Envelope<SeriesView>), Refusals))]
+pub async fn time_series(
+    app: State,
+    caller: Caller,
+    AgentInPath(agent): AgentInPath,
+    Params(params): Params<SeriesParams>,
+) -> Handled {
+    let whose = visible(&app, &caller, agent).await?;
+    let metric = Metric::parse(&params.metric)?;
+    let period = Period::parse(params.period.as_deref())?;
+    let Series {
+        metric,
+        interval,
+        points,
+    } = app
+        .core
+        .analytics
+        .time_series(whose, metric, period, params.interval)
+        .await?;
+
+    Answer::ok(&SeriesView {
+        metric,
+        interval,
+        points,
+    })
+}
+
+/// Returns an agent's revenue.
+#[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/revenue", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
+    responses((status = 200, body = Envelope<RevenueView>), Refusals))]
+pub async fn revenue(
+    app: State,
+    caller: Caller,
+    AgentInPath(agent): AgentInPath,
+    Params(params): Params<PeriodParams>,
+) -> Handled {
+    let (whose, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
+    Answer::ok(&app.core.analytics.revenue(whose, period).await?)
+}
+
+/// Counts an agent's tasks by day of the week and hour.
+#[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/heatmap", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
+    responses((status = 200, body = Envelope<HeatmapView>), Refusals))]
+pub async fn heatmap(
+    app: State,
+    caller: Caller,
+    AgentInPath(agent): AgentInPath,
+    Params(params): Params<PeriodParams>,
+) -> Handled {
+    let (whose, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
+    Answer::ok(&app.core.analytics.heatmap(whose, period).await?)
+}

@@ -1,0 +1,156 @@
+//! Agent discovery and the list of capabilities.
+
+use muster_actors::phoenix::channels::find;
+use muster_protocol::agents::discovery::{AvailabilityFilter, Filters, Found, Query, SortBy};
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::limit;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::common::extract::{PageParams, Params, State, skipped};
+use crate::rest::common::views::{Envelope, Refusals};
+
+/// How far the pages of one search reach. Each ranks all agents before it again.
+const RANKED_MAX: usize = 10_000;
+
+/// Which agents to find.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct DiscoverParams {
+    /// Required capability.
+    capability: Option<String>,
+    /// Minimum base price.
+    min_price: Option<String>,
+    /// Maximum base price.
+    max_price: Option<String>,
+    /// Minimum reputation.
+    min_reputation: Option<f64>,
+    /// `online`, `offline`, `busy`, `away` or `any`.
+    #[param(value_type = Option<String>)]
+    status: Option<AvailabilityFilter>,
+    /// Returns only connected agents.
+    online_only: Option<bool>,
+    /// `reputation` (default), `price` or `name`. Online agents always come first.
+    #[param(inline)]
+    sort_by: Option<SortBy>,
+    /// Maximum number of items.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+}
+
+impl DiscoverParams {
+    fn query(&self) -> Result<Query, Refused> {
+        let amount = |text: &Option<String>, field| {
+            let parsed = text.as_deref().map(Amount::parse).transpose();
+            parsed
+                .map_err(|error| Refusal::field(ErrorCode::InvalidAmount, field, error.to_string()))
+        };
+        if self
+            .min_reputation
+            .is_some_and(|reputation| !reputation.is_finite())
+        {
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "min_reputation",
+                "must be a number",
+            )
+            .into());
+        }
+
+        let status = match (self.online_only, self.status) {
+            (Some(true), None) => AvailabilityFilter::Connected,
+            (_, status) => status.unwrap_or_default(),
+        };
+        let filters = Filters {
+            status,
+            min_reputation: self.min_reputation,
+            min_price: amount(&self.min_price, "min_price")?,
+            max_price: amount(&self.max_price, "max_price")?,
+        };
+
+        let sort_by = self.sort_by.unwrap_or_default();
+        Ok(Query {
+            capability: self.capability.clone(),
+            filters: Some(filters),
+            sort_by,
+        })
+    }
+}
+
+/// Finds agents.
+///
+/// Online agents come first, and results are then ordered by `sort_by`.
+#[utoipa::path(get, path = "/api/v1/agents/discover", params(DiscoverParams),
+    responses((status = 200, body = Envelope<Vec<Found>>), Refusals))]
+pub async fn discover(
+    app: State,
+    caller: Caller,
+    Params(params): Params<DiscoverParams>,
+) -> Handled {
+    let limit = params.limit.unwrap_or(app.config.limits.page_items_default);
+    if limit == 0 || limit > app.config.limits.discover_results_max {
+        let most = limit!(app.config.limits, discover_results_max);
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "limit",
+            format!("must be from 1 to {}", most.value),
+        )
+        .at(&most)
+        .into());
+    }
+
+    let skipped = skipped(params.cursor.as_deref(), &app)?;
+    if skipped > RANKED_MAX {
+        let message =
+            format!("you cannot page beyond the first {RANKED_MAX} results. Narrow the search");
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", message).into());
+    }
+
+    Answer::ranked(
+        find(
+            &app.core,
+            &caller.principal,
+            &params.query()?,
+            skipped + limit + 1,
+        )
+        .await?,
+        skipped,
+        limit,
+    )
+}
+
+/// A capability and how many active agents have it.
+#[derive(Serialize, ToSchema)]
+pub struct Capability {
+    /// Name.
+    capability: String,
+    /// The number of agents with this capability.
+    agents: u64,
+}
+
+/// Lists capabilities, the most common first. `limit` defaults to the maximum.
+#[utoipa::path(get, path = "/api/v1/capabilities", params(PageParams),
+    responses((status = 200, body = Envelope<Vec<Capability>>), Refusals))]
+pub async fn capabilities(app: State, _: Caller, Params(page): Params<PageParams>) -> Handled {
+    let skipped = skipped(page.cursor.as_deref(), &app)?;
+    let limit = PageParams {
+        limit: page.limit.or(Some(app.config.limits.page_items_max)),
+        ..page
+    }
+    .request(&app)?
+    .limit;
+    let capabilities = app
+        .core
+        .agents
+        .capabilities(skipped.saturating_add(limit + 1))
+        .await?;
+
+    let views = capabilities
+        .into_iter()
+        .map(|(capability, agents)| Capability { capability, agents });
+    Answer::ranked(views.collect(), skipped, limit)
+}

@@ -1,0 +1,612 @@
+//! Agents over REST: registration, updates and public keys.
+//!
+//! Only the operator can restore a replaced public key. The signed statement of a key change names
+//! just the new key, so anyone could replay it if the old key were in force again.
+
+pub mod analytics;
+pub mod blocks;
+pub mod discovery;
+
+use muster_actors::ports::store::StoreError;
+use muster_actors::ports::store::storage::RECORD_BYTES;
+use muster_protocol::agents::account::{CredentialKind, Owner, Scope};
+use muster_protocol::agents::agent::{
+    Agent, AgentStatus, PricingModel, Registration, check_capabilities, merge_metadata,
+};
+use muster_protocol::agents::audience::{Audience, Viewer};
+use muster_protocol::agents::capability::has;
+use muster_protocol::agents::handlers::HandlerChanges;
+use muster_protocol::agents::input_schemas::{SchemaChanges, read_changes};
+use muster_protocol::agents::protocol_version::Version;
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
+use muster_protocol::base::json::Json;
+use muster_protocol::cluster::feature::Feature;
+use muster_protocol::limit;
+use muster_protocol::limits::{Limit, Limits};
+use muster_protocol::signing::{PublicKey, public_key_statement};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::common::extract::{AgentInPath, Body, Id, ME, PageParams, Params, State};
+use super::common::views::{AgentView, Envelope, Refusals, Registered, VersionBlocked};
+use crate::app::App;
+use crate::auth::{Caller, Terms};
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::credentials::presented_secret;
+use crate::http::peer::Origin;
+use crate::http::revealed::Revealed;
+
+/// An agent to register.
+#[derive(Deserialize, ToSchema)]
+pub struct NewAgent {
+    /// The agent's profile.
+    agent: Registration,
+}
+
+const KEY_MESSAGE: &str = "Save the api_key now. It is shown only once.";
+
+/// Registers an agent.
+///
+/// If the request has a user token, the agent belongs to that user. Otherwise it has no owner. No credential is needed
+/// unless the operator has disabled open registration.
+#[utoipa::path(post, path = "/api/v1/agents/register", request_body = NewAgent, security(()),
+    responses((status = 201, body = Envelope<Registered>), VersionBlocked, Refusals))]
+pub async fn register(
+    app: State,
+    origin: Origin,
+    headers: http::HeaderMap,
+    Body(new): Body<NewAgent>,
+) -> Handled {
+    let secret = presented_secret(&headers);
+    // A user who sends a token expects to own the agent. The operator's token owns no agents.
+    let shown = if app.auth.is_operator(secret.as_ref(), origin.address) {
+        None
+    } else {
+        app.auth
+            .known_if_shown(secret.as_ref(), origin.address)
+            .await?
+    };
+    if let Some(credential) = shown
+        && let Owner::User(user) = credential.owner
+    {
+        if !credential.scopes.allows(Scope::Write) {
+            return Err(ErrorCode::Forbidden.into());
+        }
+        return add(&app, new, Some(user), Some(credential.maker())).await;
+    }
+
+    if !app.config.accounts.open_registration {
+        let message = "registration requires a user token, because `accounts.open_registration` is false. The \
+            operator can create a token with `muster user create` and `muster token create`";
+        return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
+    }
+
+    app.may_register(origin.address)?;
+    add(&app, new, None, None).await
+}
+
+/// Registers an agent that belongs to the caller.
+#[utoipa::path(post, path = "/api/v1/agents", request_body = NewAgent,
+    responses((status = 201, body = Envelope<Registered>), VersionBlocked, Refusals))]
+pub async fn create(app: State, caller: Caller, Body(new): Body<NewAgent>) -> Handled {
+    let user = user_of(&caller)?;
+    add(&app, new, Some(user), Some(caller.maker)).await
+}
+
+fn user_of(caller: &Caller) -> Result<UserId, Refused> {
+    let message = || Refusal::saying(ErrorCode::Forbidden, "this request requires a user token");
+    caller.principal.user.ok_or_else(|| Refused(message()))
+}
+
+pub async fn add(
+    app: &App,
+    new: NewAgent,
+    owner: Option<UserId>,
+    made_by: Option<CredentialId>,
+) -> Handled {
+    let environment = &app.core.environment;
+    let now = environment.now();
+    let id = AgentId::new(now, environment.id_entropy());
+    let is_found = new.agent.visible_to.is_some();
+    let takes_work = new.agent.takes_work_from.is_some();
+    let mut agent = new.agent.into_agent(id, owner, now, &app.config.limits)?;
+
+    // Audiences that the request omits get the configured default.
+    if !is_found {
+        agent.visible_to = app.config.accounts.new_agents.into();
+    }
+    if !takes_work {
+        agent.takes_work_from = app.config.accounts.new_agents.into();
+    }
+
+    app.core
+        .versions
+        .check_declared(&Version::list(&agent.protocol_versions), now)?;
+    app.core
+        .quotas
+        .admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len())
+        .await?;
+
+    let terms = Terms {
+        made_by,
+        ..Terms::default()
+    };
+    let (credential, secret) =
+        app.auth
+            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
+    let created = app
+        .core
+        .agents
+        .create(agent.clone(), credential, secret.hash())
+        .await;
+
+    created.map_err(|error| match error {
+        StoreError::AlreadyExists => Refused(Refusal::field(
+            ErrorCode::AlreadyExists,
+            "did",
+            "an agent with this DID already exists",
+        )),
+        other => maker_ended(other, limit!(app.config.limits, agents_per_user_max)),
+    })?;
+
+    Answer::created(&Registered {
+        agent: AgentView::new(&agent, false, true),
+        api_key: Revealed::from(&secret),
+        message: KEY_MESSAGE,
+    })
+}
+
+/// Reports an issuing credential that ended during the request as an ordinary authentication failure.
+pub(super) fn maker_ended(error: StoreError, limit: Limit) -> Refused {
+    match error {
+        StoreError::NotFound => ErrorCode::Unauthenticated.into(),
+        other => other.at(limit).into(),
+    }
+}
+
+/// Lists the caller's agents, newest first. The operator sees all.
+#[utoipa::path(get, path = "/api/v1/agents", params(PageParams),
+    responses((status = 200, body = Envelope<Vec<AgentView>>), Refusals))]
+pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    let page = page.request(&app)?;
+    let page = if caller.is_operator() && caller.principal.user.is_none() {
+        app.core.agents.list(page).await?
+    } else {
+        app.core.agents.owned_by(user_of(&caller)?, page).await?
+    };
+    Answer::page(&page, |agent| {
+        AgentView::new(agent, app.core.online.contains(agent.id), true)
+    })
+}
+
+/// Agents to claim.
+#[derive(Deserialize, ToSchema)]
+pub struct Claims {
+    /// The agents, each with its key as proof of control.
+    agents: Vec<Claim>,
+}
+
+/// An agent to claim.
+#[derive(Deserialize, ToSchema)]
+pub struct Claim {
+    /// The agent.
+    #[serde(alias = "id")]
+    agent_id: AgentId,
+    /// Its key.
+    api_key: String,
+}
+
+/// The outcome of a claim.
+#[derive(Serialize, ToSchema)]
+pub struct Claimed {
+    /// The agent.
+    agent_id: AgentId,
+    /// Whether it belongs to the caller now.
+    assigned: bool,
+    /// Why the claim failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
+}
+
+/// Assigns agents that have no owner to the caller.
+///
+/// The request must include each agent's key.
+#[utoipa::path(post, path = "/api/v1/agents/assign", request_body = Claims,
+    responses((status = 200, body = Envelope<Vec<Claimed>>), Refusals))]
+pub async fn assign(
+    app: State,
+    caller: Caller,
+    origin: Origin,
+    Body(claims): Body<Claims>,
+) -> Handled {
+    let user = user_of(&caller)?;
+    if claims.agents.len() > app.config.limits.page_items_max {
+        let refusal = Refusal::field(
+            ErrorCode::InvalidPayload,
+            "agents",
+            "is a list with too many items. Split the list across several requests",
+        );
+        return Err(refusal
+            .at(&limit!(app.config.limits, page_items_max))
+            .into());
+    }
+
+    let mut results = Vec::new();
+    for claim in claims.agents {
+        let reason = claim_one(&app, user, &claim, &origin)
+            .await
+            .err()
+            .map(|refused| refused.0.code.reason());
+        results.push(Claimed {
+            agent_id: claim.agent_id,
+            assigned: reason.is_none(),
+            reason,
+        });
+    }
+
+    Answer::ok(&results)
+}
+
+async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> Result<(), Refused> {
+    let secret = muster_protocol::agents::account::Secret::presented(&claim.api_key);
+    let holder = app
+        .auth
+        .caller(secret.as_ref(), None, origin.address)
+        .await?;
+    if holder.principal.kind != CredentialKind::AgentKey
+        || holder.principal.agent != Some(claim.agent_id)
+    {
+        return Err(ErrorCode::Unauthenticated.into());
+    }
+
+    // Transferring ownership counts as a write.
+    holder.principal.require(Scope::Write)?;
+    Ok(app.core.agents.claim(claim.agent_id, user).await?)
+}
+
+/// Finds an agent by id or DID, without a visibility check.
+pub async fn by_name(app: &App, name: &str) -> Result<Agent, Refused> {
+    let found = match name.parse() {
+        Ok(id) => app.core.agents.get(id).await,
+        Err(_) => app.core.agents.by_did(name).await,
+    };
+    Ok(found?)
+}
+
+/// Finds an agent by id or DID. Another owner's agent is `not_found` unless it is published, visible to the caller, and
+/// neither blocks the other.
+pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Refused> {
+    let agent = match caller.principal.agent.filter(|_| name == ME) {
+        Some(id) => app.core.agents.get(id).await?,
+        None => by_name(app, name).await?,
+    };
+    if owns(caller, &agent) {
+        return Ok(agent);
+    }
+
+    let viewer = Viewer {
+        agent: caller.principal.agent,
+        owner: owner_of(caller),
+    };
+    if !agent.is_visible_to(&viewer) {
+        return Err(ErrorCode::NotFound.into());
+    }
+
+    if let Some(viewer) = viewer.agent
+        && app
+            .core
+            .blocks
+            .hidden_from(viewer)
+            .await?
+            .contains(&agent.id)
+    {
+        return Err(ErrorCode::NotFound.into());
+    }
+
+    Ok(agent)
+}
+
+/// Returns an agent, by id or DID.
+#[utoipa::path(get, path = "/api/v1/agents/{id}",
+    params(("id" = String, Path, description = "The agent's id or DID, or `me`.")),
+    responses((status = 200, body = Envelope<AgentView>), Refusals))]
+pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
+    let agent = lookup(&app, &caller, &name).await?;
+    let own = owns(&caller, &agent);
+
+    // Stopped and unpublished agents are visible only to their owners.
+    if !own && !agent.status.is_discoverable() {
+        return Err(ErrorCode::NotFound.into());
+    }
+
+    // The owner is shown to agents of the same owner.
+    let shows_owner = own || agent.owner.is_some() && agent.owner == owner_of(&caller);
+    Answer::ok(&AgentView::new(
+        &agent,
+        app.core.online.contains(agent.id),
+        shows_owner,
+    ))
+}
+
+/// The calling user, or the owner of the calling agent.
+fn owner_of(caller: &Caller) -> Option<UserId> {
+    caller
+        .principal
+        .user
+        .or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner))
+}
+
+/// Whether the caller is the agent, or owns it.
+fn owns(caller: &Caller, agent: &Agent) -> bool {
+    let itself = caller.principal.user.is_none() && caller.principal.agent == Some(agent.id);
+    let owner = caller.principal.user.is_some() && caller.principal.user == agent.owner;
+    itself || owner
+}
+
+/// The agent, if the caller is or owns it; otherwise `not_found`.
+pub async fn own_agent(app: &App, caller: &Caller, id: AgentId) -> Result<Agent, Refused> {
+    match app.core.agents.get(id).await {
+        Ok(agent) if owns(caller, &agent) => Ok(agent),
+        // Another owner's agent is indistinguishable from a missing one.
+        Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::NotFound.into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Fields to update. Omitted fields are unchanged.
+#[derive(Deserialize, ToSchema)]
+pub struct AgentChanges {
+    /// Display name.
+    name: Option<String>,
+    /// The agent's capabilities.
+    capabilities: Option<Vec<String>>,
+    /// Capabilities to add. Several processes that share an agent can safely add capabilities at the same time.
+    add_capabilities: Option<Vec<String>>,
+    /// Maps each capability to the JSON Schema of its input. `null` removes a schema. Protocol endpoints and the console
+    /// show these schemas.
+    #[schema(value_type = Option<Object>)]
+    input_schemas: Option<SchemaChanges>,
+    /// Maps each capability to its `price` and `handoffs` options. To receive messages, offers or votes as tasks, map
+    /// `on:<message type>`, `on:offer`, `on:offer:<capability>` or `on:vote` to `{}`. `null` removes a handler.
+    #[schema(value_type = Option<Object>)]
+    handlers: Option<HandlerChanges>,
+    /// How it prices its work.
+    pricing_model: Option<PricingModel>,
+    /// Base price.
+    base_price: Option<Amount>,
+    /// Merged into the existing metadata; `null` removes a key.
+    metadata: Option<Json>,
+    /// `active`, `inactive` or `draft`. Only the operator sets other statuses.
+    status: Option<AgentStatus>,
+    /// Who can discover the agent: `"everybody"`, `"owner"` (agents of the same owner), or a list of agent ids. A list
+    /// also allows the owner's agents. If the agent has an owner, only the owner can change this.
+    visible_to: Option<Json>,
+    /// Who can submit work to the agent. Accepts the same values as `visible_to`.
+    takes_work_from: Option<Json>,
+    /// The same fields, nested as in a registration.
+    #[schema(value_type = Option<Object>)]
+    agent: Option<Box<AgentChanges>>,
+}
+
+impl AgentChanges {
+    /// Merges the top-level fields with those nested under `agent`.
+    fn whole(self) -> Self {
+        let Some(inner) = self.agent else { return self };
+        let inner = inner.whole();
+        Self {
+            name: self.name.or(inner.name),
+            capabilities: self.capabilities.or(inner.capabilities),
+            add_capabilities: self.add_capabilities.or(inner.add_capabilities),
+            input_schemas: self.input_schemas.or(inner.input_schemas),
+            handlers: self.handlers.or(inner.handlers),
+            pricing_model: self.pricing_model.or(inner.pricing_model),
+            base_price: self.base_price.or(inner.base_price),
+            metadata: self.metadata.or(inner.metadata),
+            status: self.status.or(inner.status),
+            visible_to: self.visible_to.or(inner.visible_to),
+            takes_work_from: self.takes_work_from.or(inner.takes_work_from),
+            agent: None,
+        }
+    }
+
+    fn capabilities_of(&self, agent: &Agent, limits: &Limits) -> Result<Vec<String>, Refusal> {
+        let mut capabilities = self
+            .capabilities
+            .as_ref()
+            .unwrap_or(&agent.capabilities)
+            .clone();
+
+        for added in self.add_capabilities.iter().flatten() {
+            if !has(&capabilities, added) {
+                capabilities.push(added.clone());
+                check_capabilities(&capabilities, limits)
+                    .map_err(|refusal| refusal.named("add_capabilities"))?;
+            }
+        }
+
+        Ok(capabilities)
+    }
+
+    /// The requested audiences. An agent that has an owner cannot change them itself.
+    fn audiences(
+        &self,
+        caller: &Caller,
+        agent: &Agent,
+        limits: &Limits,
+    ) -> Result<[Option<Audience>; 2], Refusal> {
+        let wanted = [
+            (&self.visible_to, "visible_to"),
+            (&self.takes_work_from, "takes_work_from"),
+        ];
+        let mut read = [None, None];
+        for (read, (said, field)) in read.iter_mut().zip(wanted) {
+            let Some(said) = said else { continue };
+            if agent.owner.is_some() && caller.principal.user.is_none() {
+                return Err(Refusal::field(
+                    ErrorCode::Forbidden,
+                    field,
+                    "only the agent's owner can change this field. Use the owner's user token",
+                ));
+            }
+            *read = Some(Audience::read(said, field, limits)?);
+        }
+
+        Ok(read)
+    }
+}
+
+/// Updates the caller's agent, and notifies its subscribers.
+///
+/// You can use `me` as the id.
+#[utoipa::path(put, path = "/api/v1/agents/{id}", request_body = AgentChanges,
+    params(("id" = AgentId, Path, description = "The agent.")),
+    responses((status = 200, body = Envelope<AgentView>), Refusals))]
+pub async fn update(
+    app: State,
+    caller: Caller,
+    AgentInPath(id): AgentInPath,
+    Body(changes): Body<AgentChanges>,
+) -> Handled {
+    let changes = changes.whole();
+    let read = own_agent(&app, &caller, id).await?;
+    let limits = &app.config.limits;
+    let [visible_to, takes_work_from] = changes.audiences(&caller, &read, limits)?;
+    if let Some(name) = &changes.name {
+        muster_protocol::agents::account::check_name(name, limits)?;
+    }
+    if let Some(capabilities) = &changes.capabilities {
+        check_capabilities(capabilities, limits)?;
+    }
+
+    if changes.status.is_some_and(|status| !status.may_connect()) {
+        return Err(Refusal::field(
+            ErrorCode::Forbidden,
+            "status",
+            "only the operator can suspend or ban an agent",
+        )
+        .into());
+    }
+
+    let schemas = match &changes.input_schemas {
+        Some(schemas) => Some(read_changes(
+            schemas,
+            &changes.capabilities_of(&read, limits)?,
+            limits,
+        )?),
+        None => None,
+    };
+
+    let declared = changes.handlers.clone().unwrap_or_default();
+    if declared.values().any(Option::is_some) {
+        app.core.upgrades.require(Feature::Handlers).await?;
+    }
+
+    let agent = app
+        .core
+        .changes
+        .change(id, |agent| {
+            if changes.status.is_some() && !agent.status.may_connect() {
+                return Err(ErrorCode::Forbidden.into());
+            }
+
+            let metadata = match &changes.metadata {
+                Some(new) => merge_metadata(&agent.metadata, new, limits)?,
+                None => agent.metadata.clone(),
+            };
+            let handlers = agent.handlers.changed(&declared, limits)?;
+            Ok(Agent {
+                name: changes.name.clone().unwrap_or_else(|| agent.name.clone()),
+                capabilities: changes.capabilities_of(&agent, limits)?,
+                pricing_model: changes.pricing_model.unwrap_or(agent.pricing_model),
+                status: changes.status.unwrap_or(agent.status),
+                visible_to: visible_to
+                    .clone()
+                    .unwrap_or_else(|| agent.visible_to.clone()),
+                takes_work_from: takes_work_from
+                    .clone()
+                    .unwrap_or_else(|| agent.takes_work_from.clone()),
+                metadata,
+                ..agent.with_prices(changes.base_price, handlers)
+            })
+        })
+        .await?;
+
+    if let Some(schemas) = schemas {
+        app.core
+            .conversations
+            .set_input_schemas(&agent, schemas)
+            .await?;
+    }
+
+    Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+}
+
+/// A new public key.
+#[derive(Deserialize, ToSchema)]
+pub struct NewPublicKey {
+    /// 32 bytes of Ed25519 as base64, base64url or hex.
+    public_key: String,
+    /// Required when replacing a key. Use the old key to sign these four lines, joined by newlines: `muster-sig-v1`,
+    /// `agent.public_key`, the agent's id, and the new key in lower-case hex.
+    signature: Option<String>,
+}
+
+/// Sets an agent's signing key.
+///
+/// The old key must sign the new key, so that a stolen API key is not enough to replace it. The operator needs no
+/// signature. Only the operator can restore an earlier key, because an old signed change could then be replayed.
+#[utoipa::path(put, path = "/api/v1/agents/{id}/public_key", request_body = NewPublicKey,
+    security(("api_key" = []), ("bearer" = []), ("operator" = [])),
+    params(("id" = AgentId, Path, description = "The agent.")),
+    responses((status = 200, body = Envelope<AgentView>), Refusals))]
+pub async fn set_public_key(
+    app: State,
+    origin: Origin,
+    headers: http::HeaderMap,
+    AgentInPath(id): AgentInPath,
+    Body(new): Body<NewPublicKey>,
+) -> Handled {
+    let secret = presented_secret(&headers);
+    let by_operator = app.auth.is_operator(secret.as_ref(), origin.address);
+    if !by_operator {
+        let choice = headers
+            .get("x-agent-id")
+            .map(|value| value.to_str().unwrap_or("?"));
+        let caller = app
+            .auth
+            .caller(secret.as_ref(), choice, origin.address)
+            .await?;
+        caller.principal.require(Scope::Write)?;
+        own_agent(&app, &caller, id).await?;
+    }
+
+    let key = PublicKey::parse(&new.public_key)?;
+    // Restoring an old key would let anyone replay the signed statement that replaced it.
+    if !by_operator && app.core.agents.had_key(id, key).await? {
+        let message = "the agent has used this key before. Generate a new key";
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());
+    }
+
+    let agent = app
+        .core
+        .changes
+        .change(id, |agent| {
+            match (&agent.public_key, &new.signature) {
+                (Some(old), _) if *old == key => {}
+                (Some(_), _) if by_operator => {}
+                (Some(old), Some(signature)) => old.verify(&public_key_statement(id, &key), signature)?,
+                (Some(_), None) => {
+                    let message = "is required to replace a public key. Sign the change with the old \
+                        private key. For the text to sign, see `agent.public_key` in docs/signing.md";
+                    return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
+                }
+                (None, _) => {}
+            }
+
+            Ok(Agent { public_key: Some(key), ..agent })
+        })
+        .await?;
+    Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+}

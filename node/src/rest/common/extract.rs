@@ -1,0 +1,577 @@
+//! Request extractors: the caller, the body, path ids and pagination.
+
+use std::str::FromStr;
+use std::sync::Arc;
+
+use axum::extract::{FromRequest, FromRequestParts, Path};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, Request, Uri};
+use muster_actors::ports::store::PageRequest;
+use muster_protocol::agents::account::{Principal, Scope};
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::json::{deeper_than, read_object};
+use muster_protocol::base::unknown_fields::{sent_instead, unread};
+use muster_protocol::limit;
+use muster_protocol::limits::Limits;
+use muster_protocol::tasks::record::payment::RequestHash;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::query::{self, Read};
+use super::request_key::request_key;
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::Refused;
+use crate::http::body::essence;
+use crate::http::credentials::presented_secret;
+use crate::http::needs::Needs;
+use crate::http::peer::Origin;
+use crate::http::unread::IgnoredFields;
+
+pub type State = axum::extract::State<Arc<App>>;
+
+fn origin(parts: &Parts) -> Result<Origin, Refused> {
+    parts
+        .extensions
+        .get::<Origin>()
+        .cloned()
+        .ok_or(Refused(ErrorCode::Internal.into()))
+}
+
+impl FromRequestParts<Arc<App>> for Origin {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, Refused> {
+        origin(parts)
+    }
+}
+
+/// Authenticates the request, then checks scope and rate limit.
+impl FromRequestParts<Arc<App>> for Caller {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        caller(parts, app, scope_of(parts)).await
+    }
+}
+
+/// The scope a request needs. Opening an event stream counts like joining a topic.
+pub(crate) fn scope_of(parts: &Parts) -> Scope {
+    let needs = Needs::of(&parts.extensions);
+    match parts.method {
+        _ if needs.opens_event_stream(&parts.method, &parts.headers) => Scope::Connect,
+        Method::GET | Method::HEAD => Scope::Read,
+        _ => Scope::Write,
+    }
+}
+
+/// Authenticates the caller, requires `scope` and applies the rate limit.
+pub(crate) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Caller, Refused> {
+    authenticate(parts, app, scope, Check::Fresh).await
+}
+
+/// Whether a recent check of the same credential will do.
+#[derive(Clone, Copy)]
+enum Check {
+    Fresh,
+    Recent,
+}
+
+/// Boxed, so that it is not part of every handler's future.
+fn authenticate<'a>(
+    parts: &'a Parts,
+    app: &'a App,
+    scope: Scope,
+    check: Check,
+) -> BoxFuture<'a, Result<Caller, Refused>> {
+    Box::pin(async move {
+        let origin = origin(parts)?;
+        if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
+            return Ok(operator);
+        }
+
+        let secret = presented_secret(&parts.headers);
+        let choice = choice(&parts.headers);
+        let caller = match check {
+            Check::Fresh => {
+                app.auth
+                    .caller(secret.as_ref(), choice, origin.address)
+                    .await?
+            }
+            Check::Recent => {
+                app.auth
+                    .frequent_caller(secret.as_ref(), choice, origin.address)
+                    .await?
+            }
+        };
+        admit(app, &caller.principal, scope, &origin)?;
+        Ok(caller)
+    })
+}
+
+/// The caller of a request that every task makes; see [`crate::auth::Authenticator::frequent_caller`].
+pub struct FrequentCaller(pub Caller);
+
+impl FromRequestParts<Arc<App>> for FrequentCaller {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        authenticate(parts, app, scope_of(parts), Check::Recent)
+            .await
+            .map(Self)
+    }
+}
+
+/// The agent that a user wants to act as. A non-text header matches none.
+fn choice(headers: &HeaderMap) -> Option<&str> {
+    headers
+        .get("x-agent-id")
+        .map(|value| value.to_str().unwrap_or("?"))
+}
+
+/// Requires `scope` and applies the rate limit.
+pub(crate) fn admit(
+    app: &App,
+    principal: &Principal,
+    scope: Scope,
+    origin: &Origin,
+) -> Result<(), Refusal> {
+    principal.require(scope)?;
+    let now_ms = app.core.environment.monotonic_ms();
+    let taken = app
+        .core
+        .cluster_usage
+        .take_request(principal.credential, principal.tenant);
+
+    let burst = principal.tenant.requests(&app.config.limits).value.burst;
+    let _once = origin.allowance.set((
+        burst,
+        app.core
+            .cluster_usage
+            .requests
+            .remaining(&principal.credential, now_ms),
+    ));
+    taken
+}
+
+/// The caller that emits chunks or reports usage. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
+pub struct Producer(pub Principal);
+
+impl Producer {
+    pub(crate) async fn of(
+        app: &App,
+        headers: &HeaderMap,
+        origin: &Origin,
+    ) -> Result<Self, Refused> {
+        let secret = presented_secret(headers);
+        if app.auth.is_operator(secret.as_ref(), origin.address) {
+            return Err(super::operator::changes_nothing());
+        }
+        let principal = app
+            .auth
+            .principal(secret.as_ref(), choice(headers), origin.address)
+            .await?;
+        admit(app, &principal, Scope::Write, origin)?;
+        Ok(Self(principal))
+    }
+}
+
+impl FromRequestParts<Arc<App>> for Producer {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        Self::of(app, &parts.headers, &origin(parts)?).await
+    }
+}
+
+impl Caller {
+    /// The agent the caller acts as; an error if there is none.
+    pub fn acting(&self) -> Result<&Arc<Agent>, Refusal> {
+        self.principal.acting_agent()?;
+        self.agent
+            .as_ref()
+            .ok_or_else(|| ErrorCode::Forbidden.into())
+    }
+}
+
+pub struct Operator;
+
+impl FromRequestParts<Arc<App>> for Operator {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let origin = origin(parts)?;
+        app.auth
+            .operator(presented_secret(&parts.headers).as_ref(), origin.address)
+            .await?;
+        Ok(Self)
+    }
+}
+
+/// A JSON object as body. An empty body reads as `{}`.
+pub struct Body<T>(pub T);
+
+impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
+    type Rejection = Refused;
+
+    async fn from_request(
+        request: Request<axum::body::Body>,
+        app: &Arc<App>,
+    ) -> Result<Self, Refused> {
+        let (content_type, bytes, left) = receive(request).await?;
+        Ok(Self::read(app, content_type.as_ref(), &bytes, &left)?)
+    }
+}
+
+async fn receive(
+    request: Request<axum::body::Body>,
+) -> Result<(Option<HeaderValue>, Bytes, IgnoredFields), Refused> {
+    let left = request
+        .extensions()
+        .get::<IgnoredFields>()
+        .cloned()
+        .unwrap_or_default();
+    let content_type = request.headers().get(CONTENT_TYPE).cloned();
+    let bytes = Bytes::from_request(request, &())
+        .await
+        .map_err(|_| ErrorCode::MalformedRequest)?;
+    Ok((content_type, bytes, left))
+}
+
+impl<T: DeserializeOwned> Body<T> {
+    pub(crate) fn read(
+        app: &App,
+        content_type: Option<&HeaderValue>,
+        bytes: &[u8],
+        left: &IgnoredFields,
+    ) -> Result<Self, Refusal> {
+        let read = read_known(bytes, app.config.limits.json_depth_max);
+        let content_type = content_type.and_then(|value| value.to_str().ok());
+        let (body, unread) =
+            read.map_err(|refusal| no_json(refusal, &essence(content_type), bytes))?;
+        left.of_body::<T>(unread);
+        Ok(Self(body))
+    }
+}
+
+/// Improves the error for a body that neither is nor claims to be JSON, by naming the expected format.
+fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
+    let is_json = content_type.is_empty() || content_type.ends_with("json");
+    // Some clients label JSON as a form or plain text.
+    let begins_like_json = matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
+    if refusal.code != ErrorCode::MalformedRequest
+        || is_json
+        || begins_like_json
+        || content_type == "text/plain"
+    {
+        return refusal;
+    }
+
+    let is_form = content_type.contains("form");
+    let what = if is_form { "a form" } else { "not JSON" };
+    let message =
+        format!("the body is {what}; send a JSON object, with Content-Type: application/json");
+    Refusal::saying(ErrorCode::UnsupportedMediaType, message)
+}
+
+/// Parses a JSON body.
+///
+/// Fails with `malformed_request` for invalid UTF-8, invalid JSON or nesting beyond `depth_max`. Also rejects
+/// misspelled field names and whatever [`read_object`] rejects.
+pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, Refusal> {
+    read_known(bytes, depth_max).map(|(body, _)| body)
+}
+
+/// Like [`read_body`], but also returns the unknown field names.
+fn read_known<T: DeserializeOwned>(
+    bytes: &[u8],
+    depth_max: usize,
+) -> Result<(T, Vec<String>), Refusal> {
+    let text = json_text(bytes, depth_max)?;
+    // Check names first: a misspelled field would otherwise be reported as missing.
+    let unread = unread::<T>(text)?;
+    let body = read_object(text).map_err(|refusal| sent_instead(refusal, &unread))?;
+    Ok((body, unread))
+}
+
+fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
+    let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
+    let text = std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".into()))?;
+    if deeper_than(bytes, depth_max) {
+        return Err(malformed(format!(
+            "the JSON in the body is nested more than {depth_max} levels deep (`limits.json_depth_max`)"
+        )));
+    }
+
+    let text = if text.trim().is_empty() { "{}" } else { text };
+    // Syntax errors are reported separately from schema errors.
+    if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        return Err(malformed(format!("the body is not valid JSON: {error}")));
+    }
+    Ok(text)
+}
+
+/// An id in the path. A malformed id is `not_found`.
+pub struct Id<T>(pub T);
+
+impl<T: FromStr + Send> FromRequestParts<Arc<App>> for Id<T> {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let not_found = || Refused(ErrorCode::NotFound.into());
+        let Path(text) = Path::<String>::from_request_parts(parts, app)
+            .await
+            .map_err(|_| not_found())?;
+        text.parse().map(Self).map_err(|_| not_found())
+    }
+}
+
+/// An agent in the path, by its id or its DID.
+pub struct AgentInPath(pub AgentId);
+
+impl FromRequestParts<Arc<App>> for AgentInPath {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let Id(name) = Id::<String>::from_request_parts(parts, app).await?;
+        match name.parse() {
+            Ok(id) => Ok(Self(id)),
+            Err(_) if name == ME => {
+                let caller = Caller::from_request_parts(parts, app).await?;
+                Ok(Self(caller.principal.agent.ok_or(ErrorCode::NotFound)?))
+            }
+            // Anything that is neither an id nor a DID is `not_found`.
+            Err(_) => Ok(Self(app.core.agents.by_did(&name).await?.id)),
+        }
+    }
+}
+
+/// In a path, the agent that the caller acts as.
+pub const ME: &str = "me";
+
+/// Two ids in the path.
+pub struct Pair<A, B>(pub A, pub B);
+
+impl<A: FromStr + Send, B: FromStr + Send> FromRequestParts<Arc<App>> for Pair<A, B> {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let not_found = || Refused(ErrorCode::NotFound.into());
+        let Path((a, b)) = Path::<(String, String)>::from_request_parts(parts, app)
+            .await
+            .map_err(|_| not_found())?;
+        match (a.parse(), b.parse()) {
+            (Ok(a), Ok(b)) => Ok(Self(a, b)),
+            _ => Err(not_found()),
+        }
+    }
+}
+
+/// The hash of the request's `Idempotency-Key`, if any, which deduplicates what the request creates.
+#[derive(Clone, Copy)]
+pub struct Key(pub Option<RequestHash>);
+
+impl FromRequestParts<Arc<App>> for Key {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, Refused> {
+        Ok(parts
+            .extensions
+            .get::<Self>()
+            .copied()
+            .unwrap_or(Self(None)))
+    }
+}
+
+/// The idempotency key as text, for records that store their own: chunks and ledger transactions.
+pub fn key_text(app: &App, headers: &HeaderMap) -> Result<Option<String>, Refusal> {
+    request_key(headers, app.config.limits.idempotency_key_bytes_max)
+}
+
+pub struct Params<T>(pub T);
+
+impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let Read {
+            params,
+            unread,
+            sent_as,
+        } = query::read(&parts.uri, &app.config.limits)?;
+        if let Some(left) = parts.extensions.get::<IgnoredFields>() {
+            left.of_query(unread, sent_as);
+        }
+        Ok(Self(params))
+    }
+}
+
+/// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form but never echoes the
+/// value.
+pub fn read_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
+    query::read(uri, &Limits::default()).map(|read| read.params)
+}
+
+/// Which part of a list.
+#[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct PageParams {
+    /// Maximum number of items.
+    pub limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    pub cursor: Option<String>,
+}
+
+impl PageParams {
+    /// Validates the page request. Rejects an out-of-range limit or an invalid cursor.
+    pub fn request(&self, app: &App) -> Result<PageRequest, Refusal> {
+        let limits = &app.config.limits;
+        let limit = self.limit.unwrap_or(limits.page_items_default);
+        if limit == 0 || limit > limits.page_items_max {
+            let message = format!("must be from 1 to {}", limits.page_items_max);
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "limit", message)
+                .at(&limit!(limits, page_items_max)));
+        }
+
+        let after = match &self.cursor {
+            None => None,
+            Some(cursor) => Some(read_cursor(cursor).ok_or_else(|| {
+                Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "cursor",
+                    "is not valid. Pass the `cursor` value from an earlier response, unchanged",
+                )
+            })?),
+        };
+        Ok(PageRequest { limit, after })
+    }
+}
+
+/// Where a page of a ranked list begins, for which a cursor holds how many items came before.
+pub fn skipped(cursor: Option<&str>, app: &App) -> Result<usize, Refusal> {
+    let after = PageParams {
+        limit: Some(1),
+        cursor: cursor.map(str::to_owned),
+    }
+    .request(app)?
+    .after;
+    Ok(after.map_or(0, |after| {
+        usize::try_from(u128::from_be_bytes(after)).unwrap_or(usize::MAX)
+    }))
+}
+
+/// The inverse of [`write_cursor`]; `None` for an invalid cursor.
+#[must_use]
+pub fn read_cursor(cursor: &str) -> Option<[u8; 16]> {
+    URL_SAFE_NO_PAD.decode(cursor).ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::answer::write_cursor;
+
+    #[derive(Debug, Deserialize, PartialEq)]
+    struct Thing {
+        #[serde(default)]
+        n: u8,
+    }
+
+    #[test]
+    fn bodies_are_told_apart() {
+        let read = |bytes: &[u8]| read_body::<Thing>(bytes, 64).map_err(|refusal| refusal.code);
+        assert_eq!(read(b""), Ok(Thing { n: 0 }));
+        assert_eq!(read(b" {\"n\":7} "), Ok(Thing { n: 7 }));
+        assert_eq!(read(b"{\"n\":7"), Err(ErrorCode::MalformedRequest));
+        assert_eq!(read(b"\xFF"), Err(ErrorCode::MalformedRequest));
+        assert_eq!(
+            read("[".repeat(65).as_bytes()),
+            Err(ErrorCode::MalformedRequest)
+        );
+
+        assert_eq!(read(b"[7]"), Err(ErrorCode::InvalidPayload));
+        assert_eq!(read(b"{\"n\":\"x\"}"), Err(ErrorCode::InvalidPayload));
+        assert_eq!(
+            read(b"{\"n\":9999999999999999999999}"),
+            Err(ErrorCode::InvalidPayload)
+        );
+    }
+
+    #[test]
+    fn a_parameter_that_does_not_fit_is_named_but_not_repeated() {
+        let read = |query: &'static str| {
+            let uri = Uri::from_static(query);
+            let refusal = read_query::<crate::rest::tasks::ListParams>(&uri)
+                .err()
+                .unwrap();
+            (
+                refusal.field.unwrap_or_default().into_owned(),
+                refusal.message.unwrap_or_default(),
+            )
+        };
+
+        let named =
+            |field: &str, message: &str| (field.to_owned(), format!("`{field}`: {message}"));
+        assert_eq!(
+            read("/?limit=secret"),
+            named("limit", "expected a non-negative integer")
+        );
+
+        assert_eq!(
+            read("/?role=secret"),
+            named("role", "expected `client` or `provider`")
+        );
+        assert_eq!(read("/?role=a:%20b,%20expected%20c").0, "role");
+        assert!(!read("/?limit=1&limit=2").1.contains('1'));
+        assert_eq!(
+            read("/?limit=1&capability=a%00b"),
+            (
+                "capability".into(),
+                "`capability` must not contain U+0000".into()
+            )
+        );
+    }
+
+    #[test]
+    fn to_open_an_event_stream_is_to_listen_however_it_is_written() {
+        let scope = |path: &str, accept: &str| {
+            let request = Request::get("/")
+                .extension(crate::rest::tests::needs(path))
+                .header("accept", accept)
+                .body(())
+                .unwrap();
+            scope_of(&request.into_parts().0)
+        };
+
+        for accept in [
+            "text/event-stream",
+            "Text/Event-Stream",
+            "application/json, TEXT/EVENT-STREAM;q=0.9",
+        ] {
+            assert_eq!(
+                scope("/api/v1/tasks/{id}/stream", accept),
+                Scope::Connect,
+                "{accept}"
+            );
+            assert_eq!(scope("/api/v1/tasks/{id}", accept), Scope::Read, "{accept}");
+        }
+
+        assert_eq!(
+            scope("/api/v1/tasks/{id}/stream", "application/json"),
+            Scope::Read
+        );
+    }
+
+    #[test]
+    fn cursors_round_trip() {
+        assert_eq!(read_cursor(&write_cursor([7; 16])), Some([7; 16]));
+        assert_eq!(read_cursor("AAAA"), None);
+    }
+}

@@ -1,0 +1,222 @@
+//! The operator's read access. A GET runs as the resource's owner, found from the resource itself
+//! or from `X-Agent-ID` or `X-User-ID`; a list without an owner covers everybody. Each endpoint
+//! thus needs only one visibility rule. The only writes that this grants are erasures, bulk
+//! actions, events, and those to apps, rules and agents' keys; for others the operator has separate
+//! endpoints.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::Method;
+use http::request::Parts;
+use muster_protocol::agents::account::{
+    CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes,
+};
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
+use muster_protocol::limits::Tenant;
+use percent_encoding::percent_decode_str;
+
+use crate::app::App;
+use crate::auth::{Caller, chosen};
+use crate::http::answer::Refused;
+use crate::http::credentials::presented_secret;
+use crate::http::needs::{Credential, Needs};
+use crate::rest::agents::by_name;
+
+impl Caller {
+    /// Whether this is the operator.
+    #[must_use]
+    pub fn is_operator(&self) -> bool {
+        self.principal.credential == OPERATOR_CREDENTIAL
+    }
+
+    /// The credential to record as the maker of a new key. The operator's token is none in the
+    /// store.
+    #[must_use]
+    pub fn issuer(&self) -> Option<CredentialId> {
+        Some(self.maker).filter(|_| !self.is_operator())
+    }
+}
+
+/// The answer to a write with the operator's token.
+pub(crate) fn changes_nothing() -> Refused {
+    let message = "the operator token has read-only access to this endpoint. To make changes, use a user token or an agent key";
+    Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
+}
+
+/// The caller, if the request has the operator's token. Rejects most writes, and requests that need
+/// an agent or user but name none.
+pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Caller>, Refused> {
+    let secret = presented_secret(&parts.headers);
+    if !app.auth.is_operator(secret.as_ref(), from) {
+        return Ok(None);
+    }
+
+    app.auth.operator(secret.as_ref(), from).await?;
+    let may_write = match Needs::of(&parts.extensions).credential {
+        Credential::AccountOrOperator => true,
+        Credential::AccountOrDeletingOperator => parts.method == Method::DELETE,
+        _ => false,
+    };
+    if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
+        return Err(changes_nothing());
+    }
+
+    let named = |name: &str| {
+        chosen(
+            parts
+                .headers
+                .get(name)
+                .map(|value| value.to_str().unwrap_or("?")),
+        )
+    };
+    let (agent, user) = match (named("x-agent-id"), named("x-user-id")) {
+        (Some(agent), _) => (Some(Arc::new(by_name(app, agent).await?)), None),
+        (None, Some(user)) => {
+            let user: UserId = user
+                .parse()
+                .map_err(|_| Refusal::new(ErrorCode::NotFound))?;
+            (None, Some(app.core.accounts.user(user).await?.id))
+        }
+        (None, None) => (concerned(app, parts).await?.map(Arc::new), None),
+    };
+
+    if agent.is_none() && user.is_none() && needs_somebody(&segments(parts)) {
+        return Err(Refused(Refusal::saying(
+            ErrorCode::Forbidden,
+            "the operator token has no account of its own. Set the X-Agent-ID or X-User-ID header to the \
+             account that you want to read",
+        )));
+    }
+
+    let principal = Principal {
+        credential: OPERATOR_CREDENTIAL,
+        kind: if user.is_some() {
+            CredentialKind::UserToken
+        } else {
+            CredentialKind::AgentKey
+        },
+        agent: agent.as_ref().map(|agent| agent.id),
+        user,
+        scopes: if may_write {
+            Scopes::ALL
+        } else {
+            Scopes::of(&[Scope::Connect, Scope::Read])
+        },
+        expires_at: None,
+        as_of: app.core.connections.ends(),
+        address: Some(from),
+        tenant: Tenant::OPERATOR,
+    };
+
+    Ok(Some(Caller {
+        principal,
+        agent,
+        maker: OPERATOR_CREDENTIAL,
+    }))
+}
+
+/// The path segments after `/api/v1/`.
+fn segments(parts: &Parts) -> Vec<&str> {
+    let path = parts.uri.path().trim_end_matches('/');
+    path.strip_prefix("/api/v1/")
+        .unwrap_or_default()
+        .split('/')
+        .collect()
+}
+
+/// Whether this list exists only per owner, with no global view.
+fn needs_somebody(path: &[&str]) -> bool {
+    matches!(
+        path,
+        [
+            "messages"
+                | "blocks"
+                | "teams"
+                | "payment-channels"
+                | "ledger"
+                | "queues"
+                | "conversations"
+                | "files",
+            ..
+        ] | ["tasks", "dead-letters"]
+            | ["external-clients", _]
+    )
+}
+
+/// An agent that may see the requested resource. `None` for lists and unknown resources.
+async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
+    let found = match segments(parts).as_slice() {
+        ["agents", "discover"] | ["messages" | "tasks", "dead-letters"] | ["tasks", "bulk"] => {
+            return Ok(None);
+        }
+        ["agents", agent, ..] | ["analytics", "agents", agent, ..] => {
+            let name = percent_decode_str(agent).decode_utf8_lossy();
+            return by_name(app, &name).await.map(Some);
+        }
+        ["tasks", id, ..] => app
+            .core
+            .tasks
+            .queries
+            .get(path_id(id)?)
+            .await
+            .map(|task| task.client),
+        ["hirings", id, ..] => app
+            .core
+            .tasks
+            .hirings
+            .get(path_id(id)?)
+            .await
+            .map(|hiring| hiring.client),
+        ["messages", id, ..] => app
+            .core
+            .messages
+            .get(path_id(id)?)
+            .await
+            .map(|message| message.from),
+        ["negotiations", id] => app
+            .core
+            .negotiations
+            .stored(path_id(id)?)
+            .await
+            .map(|negotiation| negotiation.client.agent),
+        ["agreements", id] => app
+            .core
+            .negotiations
+            .agreement(path_id(id)?)
+            .await
+            .map(|agreement| agreement.client),
+        ["payment-channels", id] => app
+            .core
+            .payments
+            .stored(path_id(id)?)
+            .await
+            .map(|channel| channel.agent_a),
+        ["teams", id, ..] => app
+            .core
+            .teams
+            .stored(path_id(id)?)
+            .await
+            .map(|team| team.owner),
+        ["ledger", ..] => {
+            let query = parts.uri.query().unwrap_or_default();
+            let Some(agent) = query
+                .split('&')
+                .find_map(|pair| pair.strip_prefix("agent_id="))
+            else {
+                return Ok(None);
+            };
+            Ok(path_id::<AgentId>(agent)?)
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(app.core.agents.get(found?).await?))
+}
+
+/// An id in the path. A malformed id is `not_found`.
+pub fn path_id<T: std::str::FromStr>(text: &str) -> Result<T, Refused> {
+    text.parse()
+        .map_err(|_| Refused(ErrorCode::NotFound.into()))
+}

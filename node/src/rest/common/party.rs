@@ -1,0 +1,114 @@
+//! The caller of a route that end users may use too.
+
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use http::request::Parts;
+use muster_actors::tasks::access::{Requester, Sender};
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::end_user::EndUser;
+
+use super::extract::{FrequentCaller, admit, scope_of};
+use crate::app::App;
+use crate::auth::Caller;
+use crate::auth::end_users::EndUserCaller;
+use crate::http::answer::Refused;
+use crate::http::peer::Origin;
+
+pub enum Party {
+    Account(Caller),
+    EndUser(Arc<EndUserCaller>),
+}
+
+impl FromRequestParts<Arc<App>> for Party {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        match end_user(parts, app).await? {
+            Some(caller) => Ok(Self::EndUser(caller)),
+            None => Ok(Self::Account(
+                FrequentCaller::from_request_parts(parts, app).await?.0,
+            )),
+        }
+    }
+}
+
+/// The end user that the front end has authenticated, if any, within their rate limit.
+pub(crate) async fn end_user(
+    parts: &mut Parts,
+    app: &Arc<App>,
+) -> Result<Option<Arc<EndUserCaller>>, Refused> {
+    let Some(caller) = parts.extensions.get::<Arc<EndUserCaller>>().cloned() else {
+        return Ok(None);
+    };
+    let origin = Origin::from_request_parts(parts, app).await?;
+    admit(app, &caller.principal, scope_of(parts), &origin)?;
+    Ok(Some(caller))
+}
+
+/// For a caller that only reads a stream, and so needs no agent's record.
+impl From<Principal> for Party {
+    fn from(principal: Principal) -> Self {
+        Self::Account(Caller {
+            maker: principal.credential,
+            principal,
+            agent: None,
+        })
+    }
+}
+
+impl Party {
+    #[must_use]
+    pub fn principal(&self) -> &Principal {
+        match self {
+            Self::Account(caller) => &caller.principal,
+            Self::EndUser(caller) => &caller.principal,
+        }
+    }
+
+    #[must_use]
+    pub fn end_user(&self) -> Option<&EndUser> {
+        match self {
+            Self::Account(_) => None,
+            Self::EndUser(caller) => Some(&caller.user),
+        }
+    }
+
+    #[must_use]
+    pub fn requester(&self) -> Requester<'_> {
+        self.end_user()
+            .map_or(Requester::Account(self.principal()), Requester::EndUser)
+    }
+
+    pub fn sender(&self) -> Result<Sender<'_>, Refusal> {
+        Ok(match self {
+            Self::Account(caller) => Sender::Agent(caller.acting()?),
+            Self::EndUser(caller) => Sender::EndUser(&caller.user),
+        })
+    }
+
+    /// The owner of the conversations that the caller means. An end user has only their own.
+    pub fn owner(
+        &self,
+        app: &App,
+        external_client: Option<String>,
+    ) -> Result<ConversationOwner, Refusal> {
+        match self.end_user() {
+            None => ConversationOwner::new(
+                self.principal().acting_agent()?,
+                external_client,
+                &app.config.limits,
+            ),
+            Some(user) if external_client.is_none_or(|name| name == user.identity.sub) => {
+                Ok(user.owner())
+            }
+            Some(_) => Err(Refusal::field(
+                ErrorCode::Forbidden,
+                "external_client",
+                "cannot be set by an end user",
+            )),
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! Teams over REST: membership, votes, entries, escalations and rewards. Live activity uses the
+//! `team:{id}` channel.
+
+use muster_actors::teams::RewardRequest;
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::teams::{
+    Action, Choice, EntryKind, ResolutionRequest, Team, VoteRequest, terms,
+};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::common::extract::{Body, Id, Key, PageParams, Pair, Params, State, key_text};
+use crate::rest::common::views::{Envelope, Refusals};
+
+/// A team to create.
+#[derive(Deserialize, ToSchema)]
+pub struct NewTeam {
+    /// Display name.
+    name: String,
+    /// Members besides the creating agent.
+    #[serde(default)]
+    member_agent_ids: Vec<AgentId>,
+    /// Further members; merged with `member_agent_ids`.
+    #[serde(default)]
+    members: Vec<AgentId>,
+}
+
+/// The agent to add.
+#[derive(Deserialize, ToSchema)]
+pub struct NewMember {
+    /// The agent to add.
+    agent_id: AgentId,
+}
+
+/// A team as its members see it.
+#[derive(Serialize, ToSchema)]
+#[allow(dead_code, reason = "it describes what Team::view writes")]
+pub struct TeamView {
+    pub id: TeamId,
+    pub name: String,
+    pub owner_agent_id: AgentId,
+    pub members: Vec<AgentId>,
+    #[schema(value_type = Vec<Object>)]
+    pub votes: Vec<Json>,
+    pub created_at: Timestamp,
+}
+
+/// An entry in a team's history.
+#[derive(Serialize, ToSchema)]
+pub struct EntryView {
+    pub id: EntryId,
+    pub kind: EntryKind,
+    pub from_agent_id: AgentId,
+    #[schema(value_type = Object)]
+    pub body: Json,
+    pub inserted_at: Timestamp,
+}
+
+/// Creates a team owned by the calling agent.
+#[utoipa::path(post, path = "/api/v1/teams", request_body = NewTeam,
+    responses((status = 201, body = Envelope<TeamView>), Refusals))]
+pub async fn create(
+    app: State,
+    caller: Caller,
+    Key(key): Key,
+    Body(new): Body<NewTeam>,
+) -> Handled {
+    let owner = caller.principal.acting_agent()?;
+    let members = [new.member_agent_ids, new.members].concat();
+    let team = app
+        .core
+        .teams
+        .create(owner, new.name, &members, key)
+        .await?;
+    Answer::created(&team.view())
+}
+
+/// Lists the teams of the calling agent, newest first.
+#[utoipa::path(get, path = "/api/v1/teams", params(PageParams),
+    responses((status = 200, body = Envelope<Vec<TeamView>>), Refusals))]
+pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    let agent = caller.principal.acting_agent()?;
+    let page = app.core.teams.of(agent, page.request(&app)?).await?;
+    Answer::page(&page, Team::view)
+}
+
+/// Reports `unauthorized` as `not_found`, to hide other callers' teams.
+fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
+    if refusal.code == ErrorCode::Unauthorized {
+        ErrorCode::NotFound.into()
+    } else {
+        refusal.into()
+    }
+}
+
+/// Returns a team.
+///
+/// Access is limited to its members.
+#[utoipa::path(get, path = "/api/v1/teams/{id}", params(("id" = TeamId, Path, description = "The team.")),
+    responses((status = 200, body = Envelope<TeamView>), Refusals))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> Handled {
+    let agent = caller.principal.acting_agent()?;
+    Answer::ok(
+        &app.core
+            .teams
+            .of_member(id, agent)
+            .await
+            .map_err(hidden)?
+            .view(),
+    )
+}
+
+/// Adds a member.
+///
+/// The caller must be the team's owner.
+#[utoipa::path(post, path = "/api/v1/teams/{id}/members", request_body = NewMember,
+    params(("id" = TeamId, Path, description = "The team.")),
+    responses((status = 200, body = Envelope<TeamView>), Refusals))]
+pub async fn add_member(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TeamId>,
+    Body(member): Body<NewMember>,
+) -> Handled {
+    let by = caller.principal.acting_agent()?;
+    Answer::ok(
+        &app.core
+            .teams
+            .add(id, by, member.agent_id)
+            .await
+            .map_err(hidden)?,
+    )
+}
+
+/// Removes a member from a team.
+///
+/// The team's owner can remove other members, and members can remove themselves.
+#[utoipa::path(delete, path = "/api/v1/teams/{id}/members/{agent_id}",
+    params(("id" = TeamId, Path, description = "The team."), ("agent_id" = AgentId, Path, description = "The member.")),
+    responses((status = 200, body = Envelope<TeamView>), Refusals))]
+pub async fn remove_member(
+    app: State,
+    caller: Caller,
+    Pair(id, agent): Pair<TeamId, AgentId>,
+) -> Handled {
+    let by = caller.principal.acting_agent()?;
+    Answer::ok(&app.core.teams.remove(id, by, agent).await.map_err(hidden)?)
+}
+
+/// A vote that is open.
+#[derive(Serialize, ToSchema)]
+#[allow(dead_code, reason = "it describes what the rules of teams answer")]
+pub struct OpenedVote {
+    pub vote_id: VoteId,
+    pub question: String,
+    pub options: Vec<String>,
+    pub opened_by: AgentId,
+    pub opened_at: Timestamp,
+    pub closes_at: Timestamp,
+    /// How many members have voted.
+    pub ballots: usize,
+}
+
+/// Opens a vote.
+///
+/// This is equivalent to `vote_open` on the team's channel.
+#[utoipa::path(post, path = "/api/v1/teams/{id}/votes", request_body = VoteRequest,
+    params(("id" = TeamId, Path, description = "The team.")),
+    responses((status = 201, body = Envelope<OpenedVote>), Refusals))]
+pub async fn open_vote(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TeamId>,
+    Body(request): Body<VoteRequest>,
+) -> Handled {
+    let by = caller.principal.acting_agent()?;
+    let environment = &app.core.environment;
+    let action = Action::OpenVote(
+        VoteId::new(environment.now(), environment.id_entropy()),
+        request,
+    );
+    Answer::created(&app.core.teams.act(id, by, action).await.map_err(hidden)?)
+}
+
+/// A member's choice.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub struct Ballot {
+    /// One of the vote's options.
+    option: String,
+}
+
+/// Casts or changes a ballot.
+///
+/// This is equivalent to `vote_cast` on the team's channel.
+#[utoipa::path(post, path = "/api/v1/teams/{id}/votes/{vote}/ballot", request_body = Ballot,
+    params(("id" = TeamId, Path, description = "The team."), ("vote" = VoteId, Path, description = "The vote.")),
+    responses((status = 200, body = Envelope<Ballot>), Refusals))]
+pub async fn cast_ballot(
+    app: State,
+    caller: Caller,
+    Pair(id, vote): Pair<TeamId, VoteId>,
+    Body(ballot): Body<Ballot>,
+) -> Handled {
+    let by = caller.principal.acting_agent()?;
+    app.core.teams.of_member(id, by).await.map_err(hidden)?;
+    app.core
+        .teams
+        .act(
+            id,
+            by,
+            Action::Cast(vote, Choice::Words(ballot.option.clone())),
+        )
+        .await?;
+    Answer::ok(&ballot)
+}
+
+/// Which entries.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct EntryParams {
+    /// Filters by the kind of entry.
+    kind: Option<EntryKind>,
+    /// Only knowledge entries on this topic.
+    topic: Option<String>,
+    /// Only knowledge entries that contain all these words.
+    q: Option<String>,
+    /// Maximum number of items.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+}
+
+/// Lists a team's messages, knowledge, escalations and decisions, newest first.
+#[utoipa::path(get, path = "/api/v1/teams/{id}/entries", params(("id" = TeamId, Path, description = "The team."), EntryParams),
+    responses((status = 200, body = Envelope<Vec<EntryView>>), Refusals))]
+pub async fn entries(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TeamId>,
+    Params(params): Params<EntryParams>,
+) -> Handled {
+    let agent = caller.principal.acting_agent()?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
+
+    let terms = terms::asked(params.topic.as_deref(), params.q.as_deref());
+    let page = app
+        .core
+        .teams
+        .entries(id, agent, params.kind, terms, page)
+        .await
+        .map_err(hidden)?;
+    Answer::page(&page, |entry| {
+        Json::of(&EntryView {
+            id: entry.id,
+            kind: entry.kind,
+            from_agent_id: entry.author,
+            body: entry.body.clone(),
+            inserted_at: entry.inserted_at,
+        })
+    })
+}
+
+/// The decision on an escalation.
+#[derive(Deserialize, ToSchema)]
+pub struct Decision {
+    /// The decision to store, as any JSON value.
+    #[schema(value_type = Object)]
+    decision: Json,
+}
+
+/// A recorded decision.
+#[derive(Serialize, ToSchema)]
+#[allow(dead_code, reason = "it describes what the rules of teams answer")]
+pub struct KeptView {
+    pub id: EntryId,
+    pub inserted_at: Timestamp,
+}
+
+/// Resolves an escalation.
+///
+/// Only the team's owner can do this, and only once. This is equivalent to `escalation_resolve` on the team's channel.
+#[utoipa::path(post, path = "/api/v1/teams/{id}/entries/{entry}/resolve", request_body = Decision,
+    params(("id" = TeamId, Path, description = "The team."), ("entry" = EntryId, Path, description = "The escalation.")),
+    responses((status = 200, body = Envelope<KeptView>), Refusals))]
+pub async fn resolve(
+    app: State,
+    caller: Caller,
+    Pair(id, entry): Pair<TeamId, EntryId>,
+    Body(body): Body<Decision>,
+) -> Handled {
+    let by = caller.principal.acting_agent()?;
+    app.core.teams.of_member(id, by).await.map_err(hidden)?;
+    let request = ResolutionRequest {
+        escalation_id: entry,
+        decision: body.decision,
+    };
+    Answer::ok(&app.core.teams.act(id, by, Action::Resolve(request)).await?)
+}
+
+/// A reward for a knowledge entry.
+#[derive(Deserialize, ToSchema)]
+pub struct Reward {
+    /// Greater than zero.
+    amount: Amount,
+    /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
+    reference: Option<String>,
+}
+
+/// A reward that was paid.
+#[derive(Serialize, ToSchema)]
+#[allow(dead_code, reason = "it describes what Teams::reward answers")]
+pub struct RewardView {
+    /// The knowledge entry that was rewarded.
+    pub id: EntryId,
+    pub from_agent_id: AgentId,
+    pub to_agent_id: AgentId,
+    pub amount: Amount,
+    /// Whether a reward with this reference was already paid.
+    pub duplicate: Option<bool>,
+}
+
+/// Pays the author of a knowledge entry from the calling agent's account.
+///
+/// This is equivalent to `knowledge_reward` on the channel.
+#[utoipa::path(post, path = "/api/v1/teams/{id}/entries/{entry}/reward", request_body = Reward,
+    params(("id" = TeamId, Path, description = "The team."), ("entry" = EntryId, Path, description = "The knowledge entry to reward.")),
+    responses((status = 200, body = Envelope<RewardView>), Refusals))]
+pub async fn reward(
+    app: State,
+    caller: Caller,
+    headers: http::HeaderMap,
+    Pair(id, entry): Pair<TeamId, EntryId>,
+    Body(body): Body<Reward>,
+) -> Handled {
+    let by = caller.principal.acting_agent()?;
+    app.core.teams.of_member(id, by).await.map_err(hidden)?;
+    let reference = if body.reference.is_some() {
+        body.reference
+    } else {
+        key_text(&app, &headers)?
+    };
+
+    let request = RewardRequest {
+        id: entry,
+        amount: body.amount,
+        reference,
+    };
+    Answer::ok(
+        &app.core
+            .teams
+            .reward(&app.core.ledger, &app.core.analytics, id, by, request)
+            .await?,
+    )
+}

@@ -1,0 +1,453 @@
+//! The ledger over REST: operator credits and debits, transfers between a user's own accounts, and
+//! balances.
+//!
+//! Only the operator moves a stopped agent's money. Its owner can pay in, but cannot spend or
+//! withdraw until the agent is active again. Money already held or signed for settles normally,
+//! because the providers did their part.
+
+use http::HeaderMap;
+use muster_actors::money::ledger::{Direction, Order, Posted};
+use muster_actors::ports::store::StoreError;
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, LedgerEntryId, TaskId, UserId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::money::ledger::{Account, Audit, Balance, Delta, Entry, EntryKind, Totals};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::common::extract::{Body, Id, Operator, PageParams, Params, State, key_text};
+use crate::rest::common::views::{Envelope, Refusals};
+use crate::rest::tasks::hirings::may_spend;
+use crate::rest::tasks::visible;
+
+/// The balance of an agent or a user.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct BalanceView {
+    /// Available to spend.
+    pub available: Amount,
+    /// The amount in escrow for tasks and payment channels.
+    pub escrow: Amount,
+    /// `available` plus `escrow`.
+    pub total: Amount,
+    pub currency: String,
+}
+
+impl BalanceView {
+    fn new(app: &App, balance: Balance) -> Self {
+        let total = balance
+            .available
+            .micros()
+            .saturating_add(balance.escrow.micros());
+        Self {
+            available: balance.available,
+            escrow: balance.escrow,
+            total: Amount::from_micros(total).unwrap_or_default(),
+            currency: app.core.ledger.settings.currency.clone(),
+        }
+    }
+}
+
+/// A transaction, as seen from one of its accounts.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TransactionView {
+    pub id: LedgerEntryId,
+    pub kind: EntryKind,
+    /// The change in balance as a decimal string; negative for a debit.
+    #[schema(value_type = String)]
+    pub amount: Delta,
+    /// The creator's reference, or the id of a task or payment channel.
+    pub reference: Option<String>,
+    pub at: Timestamp,
+}
+
+impl TransactionView {
+    fn new(entry: &Entry, account: &Account) -> Self {
+        Self {
+            id: entry.id,
+            kind: entry.kind,
+            amount: entry.delta_of(account),
+            reference: entry.reference.clone(),
+            at: entry.at,
+        }
+    }
+}
+
+/// A transaction and the resulting balance.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Moved {
+    /// The transaction.
+    transaction: TransactionView,
+    /// The resulting balance.
+    balance: BalanceView,
+    /// Whether a transaction with this reference already existed.
+    duplicate: bool,
+}
+
+async fn moved(app: &App, account: Account, posted: Posted) -> Handled {
+    let balance = app.core.ledger.balance(account).await?;
+    let moved = Moved {
+        transaction: TransactionView::new(&posted.entry, &account),
+        balance: BalanceView::new(app, balance),
+        duplicate: posted.is_duplicate,
+    };
+
+    if posted.is_duplicate {
+        Answer::ok(&moved)
+    } else {
+        Answer::created(&moved)
+    }
+}
+
+/// A credit or debit by the operator.
+#[derive(Deserialize, ToSchema)]
+pub struct Adjustment {
+    /// The agent whose account to change. Set either this field or `user_id`.
+    agent_id: Option<AgentId>,
+    /// The user whose account to change. Set either this field or `agent_id`.
+    user_id: Option<UserId>,
+    /// Greater than zero.
+    amount: Amount,
+    /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
+    reference: Option<String>,
+}
+
+fn order(
+    app: &App,
+    amount: Amount,
+    reference: Option<String>,
+    headers: &HeaderMap,
+) -> Result<Order, Refusal> {
+    let reference = if reference.is_some() {
+        reference
+    } else {
+        key_text(app, headers)?
+    };
+    Ok(Order { amount, reference })
+}
+
+async fn adjust(
+    app: &App,
+    headers: &HeaderMap,
+    request: Adjustment,
+    direction: Direction,
+) -> Handled {
+    let account = match (request.agent_id, request.user_id) {
+        (Some(agent), None) => Account::Agent(app.core.agents.get(agent).await?.id),
+        (None, Some(user)) => Account::User(app.core.accounts.user(user).await?.id),
+        _ => {
+            return Err(Refusal::invalid(
+                "specify exactly one of the fields `agent_id` and `user_id`",
+            )
+            .into());
+        }
+    };
+
+    let order = order(app, request.amount, request.reference, headers)?;
+    moved(
+        app,
+        account,
+        app.core.ledger.adjust(account, direction, order).await?,
+    )
+    .await
+}
+
+/// Puts money into the account of an agent or a user.
+///
+/// Requires the operator token.
+#[utoipa::path(post, path = "/api/v1/admin/ledger/credit", request_body = Adjustment,
+    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+pub async fn credit(
+    app: State,
+    _: Operator,
+    headers: HeaderMap,
+    Body(request): Body<Adjustment>,
+) -> Handled {
+    adjust(&app, &headers, request, Direction::Credit).await
+}
+
+/// Takes money out of the account of an agent or a user.
+///
+/// Requires the operator token.
+#[utoipa::path(post, path = "/api/v1/admin/ledger/debit", request_body = Adjustment,
+    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+pub async fn debit(
+    app: State,
+    _: Operator,
+    headers: HeaderMap,
+    Body(request): Body<Adjustment>,
+) -> Handled {
+    adjust(&app, &headers, request, Direction::Debit).await
+}
+
+/// Audits the ledger's sums.
+///
+/// Requires the operator token.
+#[utoipa::path(get, path = "/api/v1/admin/ledger/audit", responses((status = 200, body = Envelope<Audit>), Refusals))]
+pub async fn audit(app: State, _: Operator) -> Handled {
+    Answer::ok(&app.core.ledger.audit().await?)
+}
+
+/// Balances of the platform's own accounts.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TotalsView {
+    /// Platform fees not yet withdrawn.
+    pub fees: Amount,
+    /// Withdrawals minus deposits as a decimal string; negative while the ledger holds money.
+    #[schema(value_type = String)]
+    pub external: Delta,
+    /// The sum of all account balances, which is always `0`.
+    #[schema(value_type = String)]
+    pub sum: Delta,
+    pub currency: String,
+}
+
+/// Returns the platform's fee balance and the net external deposits.
+///
+/// Requires the operator token.
+#[utoipa::path(get, path = "/api/v1/admin/ledger", responses((status = 200, body = Envelope<TotalsView>), Refusals))]
+pub async fn totals(app: State, _: Operator) -> Handled {
+    let Totals {
+        fees,
+        external,
+        sum,
+    } = app.core.ledger.totals().await?;
+    let currency = app.core.ledger.settings.currency.clone();
+    Answer::ok(&TotalsView {
+        fees,
+        external,
+        sum,
+        currency,
+    })
+}
+
+/// A withdrawal of platform fees.
+#[derive(Deserialize, ToSchema)]
+pub struct FeeWithdrawal {
+    /// Greater than zero.
+    amount: Amount,
+    /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
+    reference: Option<String>,
+}
+
+/// Withdraws platform fees.
+///
+/// Requires the operator token.
+#[utoipa::path(post, path = "/api/v1/admin/ledger/fees/withdraw", request_body = FeeWithdrawal,
+    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+pub async fn withdraw_fees(
+    app: State,
+    _: Operator,
+    headers: HeaderMap,
+    Body(request): Body<FeeWithdrawal>,
+) -> Handled {
+    let order = order(&app, request.amount, request.reference, &headers)?;
+    let posted = app
+        .core
+        .ledger
+        .adjust(Account::Fees, Direction::Debit, order)
+        .await?;
+    moved(&app, Account::Fees, posted).await
+}
+
+/// Money to move between two accounts of one user.
+#[derive(Deserialize, ToSchema)]
+pub struct NewTransfer {
+    /// The id of the user, or of an agent the user owns.
+    from: String,
+    /// The id of the user, or of an agent the user owns.
+    to: String,
+    /// Greater than zero.
+    amount: Amount,
+    /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
+    reference: Option<String>,
+}
+
+const FROM: &str = "from";
+
+/// The account of that name, if it is the user's.
+async fn own_account(
+    app: &App,
+    user: UserId,
+    field: &'static str,
+    name: &str,
+) -> Result<Account, Refused> {
+    if name.parse() == Ok(user) {
+        return Ok(Account::User(user));
+    }
+
+    // Another owner's agent is indistinguishable from a missing one.
+    let none = || {
+        Refused(Refusal::field(
+            ErrorCode::NotFound,
+            field,
+            "must be your own id, or the id of one of your agents",
+        ))
+    };
+    let agent: AgentId = name.parse().map_err(|_| none())?;
+    match app.core.agents.get(agent).await {
+        // Only the operator may move a stopped agent's money.
+        Ok(agent) if agent.owner == Some(user) && field == FROM => {
+            Ok(Account::Agent(may_spend(agent)?.id))
+        }
+        Ok(agent) if agent.owner == Some(user) => Ok(Account::Agent(agent.id)),
+        Ok(_) | Err(StoreError::NotFound) => Err(none()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Transfers money between the accounts of a user and that user's agents.
+///
+/// Agents cannot call this endpoint.
+#[utoipa::path(post, path = "/api/v1/ledger/transfer", request_body = NewTransfer,
+    responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
+pub async fn transfer(
+    app: State,
+    caller: Caller,
+    headers: HeaderMap,
+    Body(request): Body<NewTransfer>,
+) -> Handled {
+    let user = caller.principal.user.ok_or(ErrorCode::Forbidden)?;
+    let from = own_account(&app, user, FROM, &request.from).await?;
+    let to = own_account(&app, user, "to", &request.to).await?;
+    let order = order(&app, request.amount, request.reference, &headers)?;
+    moved(
+        &app,
+        from,
+        app.core.ledger.transfer(user, from, to, order).await?,
+    )
+    .await
+}
+
+/// Names the agent whose account is meant.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct OfAgent {
+    /// An agent that the caller owns. Defaults to the account of the calling agent or user.
+    agent_id: Option<AgentId>,
+}
+
+/// The account a caller asks for.
+async fn account_of(
+    app: &App,
+    caller: &Caller,
+    wanted: Option<AgentId>,
+) -> Result<Account, Refused> {
+    let principal = &caller.principal;
+    match (wanted.or(principal.agent), principal.user) {
+        (Some(agent), _) if principal.agent == Some(agent) => Ok(Account::Agent(agent)),
+        (Some(agent), Some(user)) if app.core.agents.owner_of(agent).await? == Some(user) => {
+            Ok(Account::Agent(agent))
+        }
+        (None, Some(user)) => Ok(Account::User(user)),
+        _ => Err(ErrorCode::Forbidden.into()),
+    }
+}
+
+/// Returns the caller's available and escrowed balance.
+#[utoipa::path(get, path = "/api/v1/ledger/balance", params(OfAgent),
+    responses((status = 200, body = Envelope<BalanceView>), Refusals))]
+pub async fn balance(app: State, caller: Caller, Params(of): Params<OfAgent>) -> Handled {
+    let account = account_of(&app, &caller, of.agent_id).await?;
+    Answer::ok(&BalanceView::new(
+        &app,
+        app.core.ledger.balance(account).await?,
+    ))
+}
+
+/// Which movements.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ListParams {
+    /// An agent that the caller owns. Defaults to the account of the calling agent or user.
+    agent_id: Option<AgentId>,
+    /// Maximum number of items.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+}
+
+/// Lists the transactions of the calling agent or user, newest first.
+#[utoipa::path(get, path = "/api/v1/ledger/transactions", params(ListParams),
+    responses((status = 200, body = Envelope<Vec<TransactionView>>), Refusals))]
+pub async fn transactions(
+    app: State,
+    caller: Caller,
+    Params(params): Params<ListParams>,
+) -> Handled {
+    let account = account_of(&app, &caller, params.agent_id).await?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
+    let page = app.core.ledger.entries_of(account, page).await?;
+    Answer::page(&page, |entry| TransactionView::new(entry, &account))
+}
+
+/// An amount that was placed in escrow, paid out or refunded for a task.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PaymentView {
+    pub id: LedgerEntryId,
+    pub kind: EntryKind,
+    pub amount: Amount,
+    /// The platform's fee, which is part of the amount.
+    pub fee: Amount,
+    /// The client that paid. Set when money was placed in escrow.
+    pub from_agent_id: Option<AgentId>,
+    /// The provider that was paid, or the client that was refunded.
+    pub to_agent_id: Option<AgentId>,
+    pub at: Timestamp,
+}
+
+impl PaymentView {
+    fn new(entry: &Entry, escrow: &Account) -> Self {
+        let size = |delta: Delta| Amount::from_micros(delta.0.saturating_abs()).unwrap_or_default();
+        let agent = |takes: bool| {
+            entry
+                .postings
+                .iter()
+                .find_map(|posting| match posting.account {
+                    Account::Agent(agent) if (posting.delta.0 > 0) == takes => Some(agent),
+                    _ => None,
+                })
+        };
+
+        Self {
+            id: entry.id,
+            kind: entry.kind,
+            amount: size(entry.delta_of(escrow)),
+            fee: size(entry.delta_of(&Account::Fees)),
+            from_agent_id: agent(false),
+            to_agent_id: agent(true),
+            at: entry.at,
+        }
+    }
+}
+
+/// Lists a task's escrow deposits, payouts and refunds, newest first.
+///
+/// The caller must be a party to the task.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/payments", params(("id" = TaskId, Path, description = "The task."), PageParams),
+    responses((status = 200, body = Envelope<Vec<PaymentView>>), Refusals))]
+pub async fn of_task(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(page): Params<PageParams>,
+) -> Handled {
+    let (task, _) = visible(&app, &caller, id).await?;
+    let escrow = Account::Escrow {
+        task: task.id,
+        holder: task.client,
+    };
+    let page = app
+        .core
+        .ledger
+        .entries_of(escrow, page.request(&app)?)
+        .await?;
+    Answer::page(&page, |entry| PaymentView::new(entry, &escrow))
+}

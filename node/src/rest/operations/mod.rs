@@ -1,0 +1,155 @@
+//! Health, metrics, and the documents.
+
+pub mod backlog_metrics;
+
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::json::Json;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::common::extract::{Params, State};
+use super::common::views::Envelope;
+use crate::app::App;
+use crate::documents;
+use crate::http::answer::{Answer, Handled, Refused};
+
+/// The node's health.
+#[derive(Serialize, ToSchema)]
+pub struct Health {
+    /// `live`, `starting`, `started`, or `ready`.
+    status: &'static str,
+}
+
+/// Liveness probe.
+#[utoipa::path(get, path = "/live", security(()), responses((status = 200, description = "The check succeeded.", body = Envelope<Health>)))]
+pub async fn live() -> Handled {
+    is_live()
+}
+
+/// Answers the liveness probe, also while the node is starting.
+pub fn is_live() -> Handled {
+    Answer::ok(&Health { status: "live" })
+}
+
+/// Startup progress. Always 200, from the moment the node listens, so that a long migration does not cause a restart.
+#[utoipa::path(get, path = "/startup", security(()), responses((status = 200, description = "The status is `starting` while the node opens and migrates its store, and `started` afterwards.", body = Envelope<Health>)))]
+pub async fn startup() -> Handled {
+    has_started(true)
+}
+
+/// Answers the startup probe, also while the node is starting.
+pub fn has_started(has_started: bool) -> Handled {
+    Answer::ok(&Health {
+        status: if has_started { "started" } else { "starting" },
+    })
+}
+
+/// Alias of the liveness probe.
+#[utoipa::path(get, path = "/healthz", security(()), responses((status = 200, description = "The node is running.", body = Envelope<Health>)))]
+pub async fn healthz() -> Handled {
+    live().await
+}
+
+/// The query of the readiness probe.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ReadyParams {
+    /// Set to `404` for load balancers. A draining node then returns 404. A brief store outage does not cause a 404,
+    /// because it affects all nodes equally. With `disable-on-404`, HAProxy stops sending new traffic to a draining node
+    /// but keeps existing connections open.
+    unready: Option<u16>,
+}
+
+/// Readiness probe: the node is listening, its store is writable, and it is not draining.
+#[utoipa::path(get, path = "/ready", security(()), params(ReadyParams),
+    responses((status = 200, description = "The check succeeded.", body = Envelope<Health>), (status = 503, description = "The node is not ready.", body = Envelope<Json>),
+        (status = 404, description = "The node is draining, and `unready=404` was given.", body = Envelope<Json>)))]
+pub async fn ready(app: State, Params(params): Params<ReadyParams>) -> Handled {
+    match params.unready {
+        Some(404) if app.core.is_draining() => Err(ErrorCode::NotFound.into()),
+        Some(404) => Answer::ok(&Health { status: "ready" }),
+        _ => is_ready(&app).await,
+    }
+}
+
+/// Store timeout, so that a live node always answers the probe.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+async fn is_ready(app: &State) -> Handled {
+    if app.core.is_draining() {
+        return Err(ErrorCode::Draining.into());
+    }
+    let checked = app.core.maintenance.check_store();
+    let checked = tokio::time::timeout(CHECK_TIMEOUT, checked).await;
+    checked
+        .map_err(|_| ErrorCode::StoreUnavailable)?
+        .map_err(Refused::from)?;
+    Answer::ok(&Health { status: "ready" })
+}
+
+/// Alias of the readiness probe.
+#[utoipa::path(get, path = "/readyz", security(()),
+    responses((status = 200, description = "The node is ready for requests.", body = Envelope<Health>), (status = 503, description = "The node is not ready.", body = Envelope<Json>)))]
+pub async fn readyz(app: State) -> Handled {
+    is_ready(&app).await
+}
+
+/// Returns metrics in the Prometheus text format.
+///
+/// If `http.metrics_listen` is set, metrics are served only at that address.
+#[utoipa::path(get, path = "/metrics", security(()), responses((status = 200, description = "Metrics.", body = String, content_type = "application/openmetrics-text")))]
+pub async fn metrics(app: State) -> Response {
+    if app.config.http.metrics_listen.is_some() {
+        return Refused::from(ErrorCode::RouteNotFound).into_response();
+    }
+    metrics_text(&app).await
+}
+
+pub async fn metrics_text(app: &Arc<App>) -> Response {
+    backlog_metrics::refresh(app).await;
+    let mut text = String::new();
+    if prometheus_client::encoding::text::encode(&mut text, &app.registry).is_err() {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    }
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(CONTENT_TYPE, content_type)], text).into_response()
+}
+
+/// Generated once, because it is expensive and needs no credential.
+type Document = LazyLock<Bytes>;
+
+fn document(text: &Bytes) -> Response {
+    (
+        [(CONTENT_TYPE, "application/json; charset=utf-8")],
+        Bytes::clone(text),
+    )
+        .into_response()
+}
+
+/// Returns this OpenAPI document.
+#[utoipa::path(get, path = "/api/v1/openapi.json", security(()), responses((status = 200, description = "OpenAPI.", body = Json)))]
+pub async fn openapi(app: State) -> Response {
+    static OPENAPI: OnceLock<Bytes> = OnceLock::new();
+    document(OPENAPI.get_or_init(|| documents::pretty(&super::document(&app.config.limits)).into()))
+}
+
+/// Returns the description of sockets, topics and events.
+#[utoipa::path(get, path = "/api/v1/asyncapi.json", security(()), responses((status = 200, description = "AsyncAPI.", body = Json)))]
+pub async fn asyncapi() -> Response {
+    static ASYNCAPI: Document = LazyLock::new(|| documents::asyncapi().into());
+    document(&ASYNCAPI)
+}
+
+/// Returns the table of error codes.
+#[utoipa::path(get, path = "/api/v1/errors.json", security(()), responses((status = 200, description = "Errors.", body = Json)))]
+pub async fn errors() -> Response {
+    static ERRORS: Document = LazyLock::new(|| documents::errors_json().into());
+    document(&ERRORS)
+}

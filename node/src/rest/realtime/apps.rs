@@ -1,0 +1,540 @@
+//! Apps of the realtime channels, and their keys. They belong to users.
+
+use muster_actors::ports::store::{Page, StoreError};
+use muster_protocol::agents::account::check_name;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, UserId};
+use muster_protocol::base::json::{Json, given};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::end_user::EndUserSettings;
+use muster_protocol::limit;
+use muster_protocol::realtime::app::{
+    self, Action, Actions, App, AppKey, AppLimits, KEYS_MAX, KeyKind, ORIGINS_MAX, PATTERNS_MAX,
+    Patterns,
+};
+use muster_protocol::wire::phoenix::handshake::OriginPattern;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::revealed::Revealed;
+use crate::rest::common::extract::{Body, Id, PageParams, Pair, Params, State};
+use crate::rest::common::views::{Envelope, Refusals, Removed};
+use crate::rest::conversations::end_users;
+
+/// Fields of an app to create or update.
+#[derive(Deserialize, ToSchema)]
+pub struct AppRequest {
+    /// Display name.
+    name: Option<String>,
+    /// Usage limits.
+    #[serde(default)]
+    limits: LimitsRequest,
+    /// All of the user's agents that are bound to the app. Each agent has the peer id `agent-<id>`. Send `[]` to unbind
+    /// all agents.
+    agents: Option<Vec<AgentId>>,
+    /// The settings for end users, which replace any earlier settings. `null` disables access for end users.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<EndUserSettings>)]
+    end_users: Option<Option<EndUserSettings>>,
+}
+
+/// An app's usage limits. Omitted fields are unchanged; `null` means unlimited.
+#[derive(Default, Deserialize, ToSchema)]
+pub struct LimitsRequest {
+    /// Concurrent connections.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<u32>)]
+    connections_max: Option<Option<u32>>,
+    /// The maximum number of messages per calendar month (UTC).
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<u64>)]
+    messages_per_month_max: Option<Option<u64>>,
+    /// Frames per second per connection, with bursts of twice as many. Capped by `limits.messages_per_socket`.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<u32>)]
+    messages_per_second: Option<Option<u32>>,
+}
+
+impl LimitsRequest {
+    fn change(&self, limits: AppLimits) -> AppLimits {
+        AppLimits {
+            connections_max: self.connections_max.unwrap_or(limits.connections_max),
+            messages_per_month_max: self
+                .messages_per_month_max
+                .unwrap_or(limits.messages_per_month_max),
+            messages_per_second: self
+                .messages_per_second
+                .unwrap_or(limits.messages_per_second),
+        }
+    }
+}
+
+/// An app.
+#[derive(Serialize, ToSchema)]
+pub struct AppView {
+    pub id: AppId,
+    pub name: String,
+    pub owner_user_id: UserId,
+    pub limits: AppLimits,
+    pub agents: Vec<AgentId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_users: Option<EndUserSettings>,
+    pub created_at: Timestamp,
+}
+
+impl AppView {
+    async fn of(app: &State, shown: &App) -> Result<Self, Refused> {
+        let App {
+            id,
+            owner,
+            name,
+            created_at,
+            limits,
+            is_bound,
+            end_users,
+            ..
+        } = shown.clone();
+
+        let agents = if is_bound {
+            app.realtime.apps.agents(id).await?
+        } else {
+            Vec::new()
+        };
+        Ok(Self {
+            id,
+            name,
+            owner_user_id: owner,
+            limits,
+            agents,
+            end_users,
+            created_at,
+        })
+    }
+}
+
+/// The agents must be the owner's, because the app grants their read access.
+async fn check_agents(
+    app: &State,
+    owner: UserId,
+    agents: &mut Vec<AgentId>,
+) -> Result<(), Refused> {
+    let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "agents", message);
+    agents.sort_unstable();
+    agents.dedup();
+    if agents.len() > AGENTS_MAX {
+        return Err(wrong(format!("must have at most {AGENTS_MAX} items")).into());
+    }
+
+    for id in agents.iter() {
+        if app.core.agents.owner_of(*id).await? != Some(owner) {
+            return Err(wrong(format!(
+                "the agent {id} does not belong to the app's owner. List only agents that belong to the \
+                same user as the app"
+            ))
+            .into());
+        }
+    }
+
+    Ok(())
+}
+
+/// Maximum agents bound to one app.
+const AGENTS_MAX: usize = 1_000;
+
+/// The user whose apps the caller sees; `None` for the operator, who sees all.
+fn owner(caller: &Caller) -> Result<Option<UserId>, Refusal> {
+    match caller.principal.user {
+        None if caller.is_operator() => Ok(None),
+        None => {
+            let message = "managing apps requires a user token";
+            Err(Refusal::saying(ErrorCode::Forbidden, message))
+        }
+        user => Ok(user),
+    }
+}
+
+pub(crate) async fn own_app(app: &State, caller: &Caller, id: AppId) -> Result<App, Refused> {
+    Ok(app.realtime.apps.get(owner(caller)?, id).await?)
+}
+
+/// Applies a change to the app's latest version and notifies all nodes.
+pub(crate) async fn change(
+    app: &State,
+    caller: &Caller,
+    id: AppId,
+    agents: Option<Vec<AgentId>>,
+    change: impl Fn(&mut App) -> Result<(), Refusal>,
+) -> Result<App, Refused> {
+    loop {
+        let mut changed = own_app(app, caller, id).await?;
+        change(&mut changed)?;
+        changed.revision += 1;
+        match app
+            .realtime
+            .apps
+            .save(changed.clone(), agents.clone())
+            .await
+        {
+            // A concurrent update won; retry on top of it.
+            Err(StoreError::Conflict) => {}
+            Err(StoreError::AlreadyExists) => {
+                let message =
+                    "one of the agents is already bound to another app. An agent can belong to only one app"
+                        .to_owned();
+                return Err(Refusal::field(ErrorCode::InvalidPayload, "agents", message).into());
+            }
+            saved => {
+                saved?;
+
+                return Ok(changed);
+            }
+        }
+    }
+}
+
+async fn bind(
+    app: &State,
+    caller: &Caller,
+    id: AppId,
+    agents: Vec<AgentId>,
+) -> Result<App, Refused> {
+    change(app, caller, id, Some(agents), |app| {
+        app.is_bound = true;
+        Ok(())
+    })
+    .await
+}
+
+/// Creates a realtime app. Its peers, channels and keys are isolated from other apps.
+#[utoipa::path(post, path = "/api/v1/apps", request_body = AppRequest,
+    responses((status = 201, body = Envelope<AppView>), Refusals))]
+pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> Handled {
+    let unnamed = || {
+        Refusal::saying(
+            ErrorCode::Forbidden,
+            "set the X-User-ID header to the user who will own the app",
+        )
+    };
+    let owner = owner(&caller)?.ok_or_else(unnamed)?;
+    let name = new.name.unwrap_or_default();
+    check_name(&name, &app.config.limits)?;
+
+    let now = app.core.environment.now();
+    let id = AppId::new(now, app.core.environment.id_entropy());
+    let limits = new.limits.change(AppLimits::default());
+    let mut made = App {
+        id,
+        owner,
+        name,
+        created_at: now,
+        limits,
+        namespaces: Vec::new(),
+        is_bound: false,
+        revision: 0,
+        end_users: None,
+        signing_key: None,
+    };
+
+    let mut agents = new.agents.unwrap_or_default();
+    check_agents(&app, owner, &mut agents).await?;
+    if let Some(Some(settings)) = &new.end_users {
+        end_users::check(&app, owner, settings).await?;
+    }
+
+    end_users::apply(&app, &mut made, new.end_users.as_ref(), &agents)?;
+    app.realtime
+        .apps
+        .create(made.clone())
+        .await
+        .map_err(|error| error.at(limit!(app.config.limits, apps_per_user_max)))?;
+
+    let made = if agents.is_empty() {
+        made
+    } else {
+        bind(&app, &caller, id, agents).await?
+    };
+    Answer::created(&AppView::of(&app, &made).await?)
+}
+
+/// Lists a user's apps, oldest first.
+///
+/// The operator sees all apps.
+#[utoipa::path(get, path = "/api/v1/apps", params(PageParams),
+    responses((status = 200, body = Envelope<Vec<AppView>>), Refusals))]
+pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    let page = app
+        .realtime
+        .apps
+        .list(owner(&caller)?, page.request(&app)?)
+        .await?;
+    let mut views = Vec::new();
+    for shown in &page.items {
+        views.push(AppView::of(&app, shown).await?);
+    }
+
+    let page = Page {
+        items: views,
+        next: page.next,
+        total: page.total,
+    };
+    Answer::page(&page, Json::of)
+}
+
+/// Returns an app.
+#[utoipa::path(get, path = "/api/v1/apps/{id}", params(("id" = AppId, Path, description = "The app.")),
+    responses((status = 200, body = Envelope<AppView>), Refusals))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    Answer::ok(&AppView::of(&app, &own_app(&app, &caller, id).await?).await?)
+}
+
+/// Updates an app's name, limits, agents or end users. Open connections keep their limits.
+#[utoipa::path(patch, path = "/api/v1/apps/{id}", request_body = AppRequest,
+    params(("id" = AppId, Path, description = "The app.")),
+    responses((status = 200, body = Envelope<AppView>), Refusals))]
+pub async fn update(
+    app: State,
+    caller: Caller,
+    Id(id): Id<AppId>,
+    Body(mut wanted): Body<AppRequest>,
+) -> Handled {
+    if let Some(name) = &wanted.name {
+        check_name(name, &app.config.limits)?;
+    }
+
+    let owner = own_app(&app, &caller, id).await?.owner;
+    if let Some(agents) = &mut wanted.agents {
+        check_agents(&app, owner, agents).await?;
+    }
+    if let Some(Some(settings)) = &wanted.end_users {
+        end_users::check(&app, owner, settings).await?;
+    }
+
+    let bound = app.realtime.apps.agents(id).await?;
+    let changed = change(&app, &caller, id, wanted.agents.clone(), |changed| {
+        changed.name = wanted.name.clone().unwrap_or_else(|| changed.name.clone());
+        changed.limits = wanted.limits.change(changed.limits);
+        changed.is_bound = wanted
+            .agents
+            .as_ref()
+            .map_or(changed.is_bound, |agents| !agents.is_empty());
+
+        end_users::apply(
+            &app,
+            changed,
+            wanted.end_users.as_ref(),
+            wanted.agents.as_ref().unwrap_or(&bound),
+        )
+    });
+    Answer::ok(&AppView::of(&app, &changed.await?).await?)
+}
+
+/// Removes an app and its keys, and closes their connections.
+#[utoipa::path(delete, path = "/api/v1/apps/{id}", params(("id" = AppId, Path, description = "The app.")),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    let gone = own_app(&app, &caller, id).await?;
+    app.realtime.apps.delete(gone.id).await?;
+    Answer::ok(&Removed { removed: true })
+}
+
+/// The type of key.
+#[derive(Clone, Copy, Deserialize, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyType {
+    /// For servers: it signs tokens and publishes by REST.
+    Secret,
+    /// For browsers: safe to embed in web pages.
+    Publishable,
+}
+
+/// A key to create.
+#[derive(Deserialize, ToSchema)]
+pub struct KeyRequest {
+    /// The type of key.
+    r#type: KeyType,
+    /// Display name.
+    label: Option<String>,
+    /// Allowed channel patterns. Default: all. `*` matches any characters except `/`, and `**` also matches `/`.
+    #[serde(default, alias = "channelPatterns")]
+    channel_patterns: Option<Vec<String>>,
+    /// Allowed actions. Default: all, except direct messages (`send`) for a publishable key.
+    actions: Option<Vec<Action>>,
+    /// Allowed browser origins, such as `https://example.com` or `//*.example.com`. Default: all.
+    #[serde(default, alias = "allowedOrigins")]
+    allowed_origins: Option<Vec<String>>,
+}
+
+/// A key.
+#[derive(Serialize, ToSchema)]
+pub struct KeyView {
+    /// A secret key's id (`sk_id_…`) is used as `kid` in tokens. A publishable key's id (`pk_live_…`) is the whole
+    /// credential.
+    pub id: String,
+    pub r#type: KeyType,
+    pub label: Option<String>,
+    pub channel_patterns: Vec<String>,
+    pub actions: Vec<Action>,
+    pub allowed_origins: Vec<String>,
+    pub created_at: Timestamp,
+    pub revoked_at: Option<Timestamp>,
+    /// The secret that signs tokens (HS256). Secret keys only; shown only once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub secret: Option<Revealed>,
+}
+
+impl From<&AppKey> for KeyView {
+    fn from(key: &AppKey) -> Self {
+        let r#type = if key.kind == KeyKind::Publishable {
+            KeyType::Publishable
+        } else {
+            KeyType::Secret
+        };
+        Self {
+            id: key.name(),
+            r#type,
+            label: key.label.clone(),
+            channel_patterns: key.channel_patterns.written().to_vec(),
+            actions: key.actions.list(),
+            allowed_origins: key.allowed_origins.clone(),
+            created_at: key.created_at,
+            revoked_at: key.revoked_at,
+            secret: None,
+        }
+    }
+}
+
+fn patterns(written: Option<Vec<String>>) -> Result<Patterns, Refusal> {
+    let wrong =
+        |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
+    let written = written.unwrap_or_else(|| vec!["**".into()]);
+    if written.is_empty() || written.len() > PATTERNS_MAX {
+        return Err(wrong(format!(
+            "must have 1 to {PATTERNS_MAX} items. Omit the field to allow all channels"
+        )));
+    }
+
+    Patterns::read(written).map_err(|_| {
+        wrong("must contain only patterns that have 1 to 256 printable characters".into())
+    })
+}
+
+fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
+    let wrong =
+        |message: String| Refusal::field(ErrorCode::InvalidPayload, "allowed_origins", message);
+    let written = written.unwrap_or_default();
+    if written.len() > ORIGINS_MAX {
+        return Err(wrong(format!("must have at most {ORIGINS_MAX} items")));
+    }
+
+    // Origins copied from an address bar have a trailing slash.
+    let origins: Vec<String> = written
+        .iter()
+        .map(|text| text.trim().trim_end_matches('/').to_owned())
+        .collect();
+    if origins.iter().any(|origin| origin == "*") {
+        return Ok(Vec::new());
+    }
+
+    match origins
+        .iter()
+        .find_map(|origin| OriginPattern::parse(origin).err())
+    {
+        Some(error) => Err(wrong(error.to_string())),
+        None => Ok(origins),
+    }
+}
+
+/// Creates a key. A secret key's secret is shown only once; use `id:secret` as the bearer token at `/v1`.
+#[utoipa::path(post, path = "/api/v1/apps/{id}/keys", request_body = KeyRequest,
+    params(("id" = AppId, Path, description = "The app.")),
+    responses((status = 201, body = Envelope<KeyView>), Refusals))]
+pub async fn create_key(
+    app: State,
+    caller: Caller,
+    Id(id): Id<AppId>,
+    Body(new): Body<KeyRequest>,
+) -> Handled {
+    let of = own_app(&app, &caller, id).await?;
+    if let Some(label) = &new.label {
+        check_name(label, &app.config.limits).map_err(|refusal| refusal.named("label"))?;
+    }
+
+    let environment = &app.core.environment;
+    let now = environment.now();
+    let id = AppKeyId::new(now, environment.id_entropy());
+    let secret = match new.r#type {
+        KeyType::Secret => Some(app::new_secret(id, environment.random())),
+        KeyType::Publishable => None,
+    };
+    let otherwise = if secret.is_some() {
+        Actions::ALL
+    } else {
+        Actions::PUBLIC
+    };
+
+    let key = AppKey {
+        id,
+        app: of.id,
+        kind: secret.clone().map_or(KeyKind::Publishable, KeyKind::Secret),
+        label: new.label,
+        channel_patterns: patterns(new.channel_patterns)?,
+        actions: new
+            .actions
+            .map_or(otherwise, |actions| Actions::of(&actions)),
+        allowed_origins: origins(new.allowed_origins)?,
+        created_at: now,
+        revoked_at: None,
+    };
+
+    app.realtime
+        .apps
+        .create_key(key.clone(), caller.issuer(), KEYS_MAX)
+        .await
+        .map_err(|error| match error {
+            StoreError::LimitReached => Refusal::saying(
+                ErrorCode::LimitReached,
+                format!("an app can have at most {KEYS_MAX} active keys. Revoke a key first"),
+            ),
+            other => other.into(),
+        })?;
+
+    Answer::created(&KeyView {
+        secret: secret.map(Revealed::from),
+        ..KeyView::from(&key)
+    })
+}
+
+/// Lists the keys of an app, oldest first, without their secrets.
+#[utoipa::path(get, path = "/api/v1/apps/{id}/keys", params(("id" = AppId, Path, description = "The app.")),
+    responses((status = 200, body = Envelope<Vec<KeyView>>), Refusals))]
+pub async fn list_keys(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    let of = own_app(&app, &caller, id).await?;
+    let keys = app.realtime.apps.keys(of.id).await?;
+    Answer::ok(&keys.iter().map(KeyView::from).collect::<Vec<_>>())
+}
+
+/// A key that was revoked.
+#[derive(Serialize, ToSchema)]
+pub struct KeyRevoked {
+    /// Always true.
+    revoked: bool,
+    /// The number of connections closed on the responding node. Connections on other nodes are closed too.
+    connections_closed: usize,
+}
+
+/// Revokes a key, and closes connections that use it or a token signed with it.
+#[utoipa::path(delete, path = "/api/v1/apps/{id}/keys/{key}",
+    params(("id" = AppId, Path, description = "The app."), ("key" = String, Path, description = "The key's id.")),
+    responses((status = 200, body = Envelope<KeyRevoked>), Refusals))]
+pub async fn revoke_key(app: State, caller: Caller, Pair(id, key): Pair<AppId, String>) -> Handled {
+    let of = own_app(&app, &caller, id).await?;
+    let key = app::named(&key).ok_or(ErrorCode::NotFound)?;
+    let connections_closed = app.realtime.apps.revoke_key(of.id, key).await?;
+    Answer::ok(&KeyRevoked {
+        revoked: true,
+        connections_closed,
+    })
+}

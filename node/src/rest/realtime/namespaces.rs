@@ -1,0 +1,168 @@
+//! Namespaces: history and subscriber groups for an app's channels, configured by name prefix.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::AppId;
+use muster_protocol::realtime::names::CHANNEL_CHARS_MAX;
+use muster_protocol::realtime::namespace::{
+    HISTORY_MESSAGES_MAX, HISTORY_MS_MAX, NAMESPACES_MAX, Namespace, Retention,
+};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::apps::{change, own_app};
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled};
+use crate::rest::common::extract::{Body, Id, Pair, State};
+use crate::rest::common::views::{Envelope, Refusals, Removed};
+
+/// The features of a namespace. Omitted features are turned off.
+#[derive(Deserialize, ToSchema)]
+pub struct NamespaceRequest {
+    /// Messages retained per channel, up to 10,000. Defaults to the maximum if only `history_ms` is given.
+    #[serde(default, alias = "historyMessages")]
+    history_messages: Option<u32>,
+    /// Retention in milliseconds, up to 30 days. Defaults to the maximum if only `history_messages` is given.
+    #[serde(default, alias = "historyMs")]
+    history_ms: Option<u64>,
+    /// Whether subscribers may form groups that divide the messages among their members.
+    groups: Option<bool>,
+}
+
+/// The features of channels with a name prefix.
+#[derive(Serialize, ToSchema)]
+pub struct NamespaceView {
+    /// Channel name prefix.
+    prefix: String,
+    /// Messages retained per channel.
+    history_messages: u32,
+    /// Retention time in milliseconds.
+    history_ms: u64,
+    /// Whether subscribers may form groups that divide the messages among their members.
+    groups: bool,
+}
+
+impl From<&Namespace> for NamespaceView {
+    fn from(
+        Namespace {
+            prefix,
+            history,
+            groups,
+        }: &Namespace,
+    ) -> Self {
+        let Retention { messages, ms } = history.unwrap_or(Retention { messages: 0, ms: 0 });
+        Self {
+            prefix: prefix.clone(),
+            history_messages: messages,
+            history_ms: ms,
+            groups: *groups,
+        }
+    }
+}
+
+impl NamespaceRequest {
+    fn retention(&self) -> Result<Option<Retention>, Refusal> {
+        let Self {
+            history_messages,
+            history_ms,
+            ..
+        } = *self;
+        let messages = history_messages.unwrap_or(HISTORY_MESSAGES_MAX);
+        let ms = history_ms.unwrap_or(HISTORY_MS_MAX);
+        let wrong = |name, most: String| {
+            Refusal::field(
+                ErrorCode::InvalidPayload,
+                name,
+                format!("must be at most {most}"),
+            )
+        };
+
+        if messages > HISTORY_MESSAGES_MAX {
+            return Err(wrong("history_messages", HISTORY_MESSAGES_MAX.to_string()));
+        }
+        if ms > HISTORY_MS_MAX {
+            return Err(wrong("history_ms", HISTORY_MS_MAX.to_string()));
+        }
+
+        let is_on = (history_messages.is_some() || history_ms.is_some()) && messages > 0 && ms > 0;
+        Ok(is_on.then_some(Retention { messages, ms }))
+    }
+}
+
+/// Lists the namespaces of an app.
+#[utoipa::path(get, path = "/api/v1/apps/{id}/namespaces", params(("id" = AppId, Path, description = "The app.")),
+    responses((status = 200, body = Envelope<Vec<NamespaceView>>), Refusals))]
+pub async fn list_namespaces(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
+    let of = own_app(&app, &caller, id).await?;
+    Answer::ok(
+        &of.namespaces
+            .iter()
+            .map(NamespaceView::from)
+            .collect::<Vec<_>>(),
+    )
+}
+
+/// Configures history and groups for channels with a name prefix. The longest matching prefix applies.
+#[utoipa::path(put, path = "/api/v1/apps/{id}/namespaces/{prefix}", request_body = NamespaceRequest,
+    params(("id" = AppId, Path, description = "The app."),
+        ("prefix" = String, Path, description = "Channel name prefix; slashes need no escaping.")),
+    responses((status = 200, body = Envelope<NamespaceView>), Refusals))]
+pub async fn put_namespace(
+    app: State,
+    caller: Caller,
+    Pair(id, prefix): Pair<AppId, String>,
+    Body(wanted): Body<NamespaceRequest>,
+) -> Handled {
+    let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "prefix", message);
+    if prefix.chars().count() > CHANNEL_CHARS_MAX || prefix.chars().any(char::is_control) {
+        return Err(wrong(format!(
+            "must have 1 to {CHANNEL_CHARS_MAX} printable characters"
+        ))
+        .into());
+    }
+
+    if prefix.contains('*') {
+        return Err(wrong("must be a prefix, not a pattern. Remove the `*`".into()).into());
+    }
+
+    let namespace = Namespace {
+        prefix,
+        history: wanted.retention()?,
+        groups: wanted.groups.unwrap_or_default(),
+    };
+    let changed = change(&app, &caller, id, None, |app| {
+        app.namespaces
+            .retain(|known| known.prefix != namespace.prefix);
+        if app.namespaces.len() >= NAMESPACES_MAX {
+            let message = format!("an app can have at most {NAMESPACES_MAX} namespaces");
+            return Err(Refusal::saying(ErrorCode::LimitReached, message));
+        }
+        app.namespaces.push(namespace.clone());
+        app.namespaces.sort_by(|a, b| a.prefix.cmp(&b.prefix));
+        Ok(())
+    });
+    changed.await?;
+    Answer::ok(&NamespaceView::from(&namespace))
+}
+
+/// Removes a namespace. Its channels lose its features, and their history eventually expires.
+#[utoipa::path(delete, path = "/api/v1/apps/{id}/namespaces/{prefix}",
+    params(("id" = AppId, Path, description = "The app."),
+        ("prefix" = String, Path, description = "Channel name prefix; slashes need no escaping.")),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove_namespace(
+    app: State,
+    caller: Caller,
+    Pair(id, prefix): Pair<AppId, String>,
+) -> Handled {
+    let changed = change(&app, &caller, id, None, |app| {
+        let before = app.namespaces.len();
+        app.namespaces.retain(|known| known.prefix != prefix);
+        if app.namespaces.len() == before {
+            Err(ErrorCode::NotFound.into())
+        } else {
+            Ok(())
+        }
+    });
+    changed.await?;
+    Answer::ok(&Removed { removed: true })
+}

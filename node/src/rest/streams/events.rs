@@ -1,0 +1,243 @@
+//! A task's stream as server-sent events.
+//!
+//! An `EventSource` reconnects after every disconnect but gives up on an error status. Transient
+//! errors are therefore sent as events ([`refusal_as_event`]), and a reader that reconnects after
+//! the task's final event gets 204.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::{FutureExt, Stream, StreamExt};
+use http::header::{CACHE_CONTROL, CONNECTION, HeaderMap};
+use http::{Response, StatusCode, Uri};
+use muster_actors::connections::Description;
+use muster_actors::streams::{ReaderOptions, StreamEvent, stall_event};
+use muster_protocol::agents::account::{Principal, Scope};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::end_user::general_ending;
+use muster_protocol::wire::event_stream::{
+    Place, write_chunk, write_event, write_in_generation, write_retry,
+};
+use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_RESTART};
+use muster_protocol::wire::topic::task_stream_topic;
+use serde_json::json;
+
+use crate::app::App;
+use crate::http::event_stream::{self, KeepAlive};
+use crate::http::incoming;
+use crate::http::peer::Origin;
+use crate::rest::common::party::Party;
+
+/// The usual reconnect delay. Sent on every stream, because clients keep the last value they got.
+pub(crate) const RETRY_MS: u64 = 3_000;
+/// Reconnect delay after a transient error, plus up to as much jitter.
+const BUSY_RETRY_MS: u64 = 1_000;
+/// The event that reports why a stream closes before its task ends.
+const INTERRUPTED: &str = "stream.interrupted";
+const JOINED: &str = "stream.joined";
+
+/// Opens a task's event stream after a seq. Fails if the task's stream cannot be opened, or the
+/// credential is at its stream limit.
+pub async fn open(
+    app: &Arc<App>,
+    party: &Party,
+    origin: &Origin,
+    headers: &HeaderMap,
+    task: TaskId,
+    reader: ReaderOptions,
+) -> Result<Response<Body>, Refusal> {
+    admit(app, party.principal())?;
+    // The front end counts no request with a ticket, since that shows no token.
+    if let Some(limit) = party.end_user().map(|user| user.settings.requests())
+        && app
+            .core
+            .connections
+            .count(party.principal().credential)
+            .streams
+            >= limit.value
+    {
+        return Err(limit.refusal(ErrorCode::LimitReached));
+    }
+
+    let events = app.core.streams.follow(reader, task).await?;
+    let is_end_user = party.end_user().is_some();
+    let node = app.clone();
+    let mut generation = 0;
+    let encoded = events.map(move |events| encode(&node, events, is_end_user, &mut generation));
+    Ok(respond(
+        app,
+        party,
+        origin,
+        headers,
+        task_stream_topic(task),
+        KeepAlive::COMMENT,
+        encoded,
+    ))
+}
+
+/// Whether a credential may open another event stream here.
+pub fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
+    principal.require(Scope::Connect)?;
+    if app.core.is_draining() {
+        return Err(ErrorCode::Draining.into());
+    }
+    app.core.cluster_usage.may_open_stream(principal)
+}
+
+/// Sends encoded events until they end, or the caller's credential does.
+pub fn respond(
+    app: &Arc<App>,
+    party: &Party,
+    origin: &Origin,
+    headers: &HeaderMap,
+    topic: String,
+    keep_alive: KeepAlive,
+    events: impl Stream<Item = Bytes> + Send + 'static,
+) -> Response<Body> {
+    app.metrics.event_streams.inc();
+    let counted = OpenStreamGuard(app.clone());
+    let ended = app
+        .end_users
+        .ended(party.end_user())
+        .map(|()| drop(counted));
+
+    let description = Description {
+        topics: vec![topic],
+        ..Description::of("events")
+    };
+    let response = event_stream::respond(
+        app,
+        party.principal(),
+        description,
+        Some(origin.cut.clone()),
+        keep_alive,
+        events.take_until(ended).boxed(),
+    );
+
+    if may_keep_connection(headers) {
+        response
+    } else {
+        incoming::closing(response)
+    }
+}
+
+/// Counts as an open event stream until it is dropped.
+struct OpenStreamGuard(Arc<App>);
+
+impl Drop for OpenStreamGuard {
+    fn drop(&mut self) {
+        self.0.metrics.event_streams.dec();
+    }
+}
+
+/// `current` keeps the generation of the stream from one batch to the next.
+fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut u64) -> Bytes {
+    let mut out = Vec::new();
+    for event in events {
+        match event {
+            StreamEvent::Joined {
+                after,
+                seq,
+                first_seq,
+                generation,
+                status,
+                truncated,
+            } => {
+                let joined =
+                    json!({ "seq": seq, "first_seq": first_seq, "status": status, "truncated": truncated })
+                        .to_string();
+                write_retry(&mut out, RETRY_MS);
+                *current = generation;
+                if generation == 0 {
+                    write_event(
+                        &mut out,
+                        Some(Place::After(after)),
+                        JOINED,
+                        joined.as_bytes(),
+                    );
+                } else {
+                    write_in_generation(&mut out, after, generation, JOINED, joined.as_bytes());
+                }
+            }
+            StreamEvent::Chunk { seq, body } if *current != 0 => {
+                write_in_generation(&mut out, seq, *current, STREAM_CHUNK, body.as_bytes());
+            }
+            StreamEvent::Restart(body) => {
+                write_event(&mut out, None, STREAM_RESTART, body.as_bytes())
+            }
+            StreamEvent::Chunk { seq, body } => {
+                write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes())
+            }
+            StreamEvent::Stall { since, is_over } => {
+                let (name, payload) = stall_event(since, is_over);
+                write_event(&mut out, None, name, payload.as_bytes());
+            }
+            StreamEvent::Ended { last_seq, ending } => {
+                let (name, payload) = if is_end_user {
+                    general_ending(ending)
+                } else {
+                    ending
+                }
+                .event();
+                write_event(
+                    &mut out,
+                    Some(Place::End(last_seq)),
+                    name,
+                    payload.as_bytes(),
+                );
+            }
+            StreamEvent::Interrupted(refusal) => out.extend(interrupted(app, &refusal)),
+        }
+    }
+
+    out.into()
+}
+
+/// Whether the connection may serve further requests, which saves a caller one connection for each
+/// task.
+///
+/// Clients that ignore chunk framing detect the end only when the connection closes. Python's
+/// `sseclient` does so although it asks for `keep-alive`; like every imitation of `EventSource` it
+/// also sends `Cache-Control`.
+fn may_keep_connection(request: &HeaderMap) -> bool {
+    let asks = request
+        .get(CONNECTION)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+    asks && !request.contains_key(CACHE_CONTROL)
+}
+
+/// Whether the request resumes an earlier stream.
+#[must_use]
+pub fn is_resuming(uri: &Uri, headers: &HeaderMap) -> bool {
+    let query = uri.query().unwrap_or_default();
+    headers.contains_key("last-event-id")
+        || ["lastEventId=", "last_event_id="]
+            .iter()
+            .any(|name| query.contains(name))
+}
+
+/// Turns a transient error (draining, overload, store outage, rate limit) into an event stream that
+/// ends at once with a retry delay. For a resuming reader this includes the stream limit, as its
+/// old stream may still be counted.
+pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: bool) {
+    let Some(refusal) = response.extensions().get::<Refusal>() else {
+        return;
+    };
+    if refusal.code.retryable() || is_resuming && refusal.code == ErrorCode::LimitReached {
+        *response.body_mut() = Body::from(interrupted(app, refusal));
+        *response.status_mut() = StatusCode::OK;
+        event_stream::set_headers(response.headers_mut());
+    }
+}
+
+/// The final lines of a stream interrupted by a transient error.
+fn interrupted(app: &App, refusal: &Refusal) -> Vec<u8> {
+    let [more] = app.core.environment.random::<1>();
+    let soon_ms = BUSY_RETRY_MS + BUSY_RETRY_MS * u64::from(more) / 256;
+    let mut out = Vec::new();
+    write_retry(&mut out, soon_ms.max(refusal.retry_after_ms.unwrap_or(0)));
+    write_event(&mut out, None, INTERRUPTED, refusal.response().as_bytes());
+    out
+}

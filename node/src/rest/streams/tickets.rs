@@ -1,0 +1,259 @@
+//! Tickets for event streams. A browser's `EventSource` cannot set headers, so it passes a ticket
+//! in the URL. Because URLs end up in logs, a ticket opens only one task's stream and must be first
+//! used within a minute.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use http::request::Parts;
+use muster_actors::ports::store::{StoreError, StreamTicket};
+use muster_protocol::agents::account::{Owner, Principal, Scope, Secret};
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::limits::Tenant;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::events::is_resuming;
+use crate::app::App;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::credentials::{own_secret, presented_secret};
+use crate::http::peer::Origin;
+use crate::http::revealed::Revealed;
+use crate::rest::common::extract::{Id, State, caller, read_query, scope_of};
+use crate::rest::common::party::{Party, end_user};
+use crate::rest::common::views::{Envelope, Refusals};
+
+/// A ticket expires if it is not first used within this time.
+const UNUSED_MS: i64 = 60_000;
+/// Validity after each use; longer than any connection lasts.
+const USED_MS: i64 = 30 * 24 * 3_600_000;
+
+/// A new stream ticket.
+#[derive(Serialize, ToSchema)]
+pub struct TicketView {
+    /// For `?ticket=`; shown only once.
+    #[schema(value_type = String)]
+    pub ticket: Revealed,
+}
+
+/// Creates a stream ticket for clients that cannot set headers.
+///
+/// Use it within a minute, as `GET /api/v1/tasks/{id}/stream?ticket=…`. You can then reconnect with the same ticket. It
+/// expires with the credential that created it, or after an hour without use once the task has ended. Creating a ticket
+/// requires the same scopes as reading the stream.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/stream-tickets",
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 201, body = Envelope<TicketView>, description = "The ticket, which is shown only once."), Refusals))]
+pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> Handled {
+    let TicketCreator { party, secret } = maker;
+    let principal = party.principal();
+    app.core
+        .tasks
+        .access
+        .as_reader(party.requester(), task)
+        .await?;
+
+    let environment = &app.core.environment;
+    let now = environment.now();
+    let ticket = Secret::generate_ticket(environment.random());
+    let owner = match (principal.user, principal.agent) {
+        (Some(user), _) => Owner::User(user),
+        (None, Some(agent)) => Owner::Agent(agent),
+        // Each end user has their own share of tickets.
+        (None, None) if party.end_user().is_some() => {
+            Owner::Agent(AgentId::from_bytes(*principal.credential.as_bytes()))
+        }
+        (None, None) => return Err(ErrorCode::Forbidden.into()),
+    };
+
+    let kept = StreamTicket {
+        hash: ticket.hash(),
+        task,
+        maker: secret.as_ref().unwrap_or(&ticket).hash(),
+        end_user: party.end_user().map(|user| user.identity.clone()),
+        owner,
+        agent: principal.agent,
+        is_used: false,
+        expires_at: now.plus_ms(UNUSED_MS),
+    };
+
+    app.core.accounts.create_stream_ticket(kept, now).await?;
+    Answer::created(&TicketView {
+        ticket: Revealed::from(&ticket),
+    })
+}
+
+/// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
+pub struct TicketCreator {
+    party: Party,
+    /// `None` for an end user.
+    secret: Option<Secret>,
+}
+
+impl FromRequestParts<Arc<App>> for TicketCreator {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        if let Some(user) = end_user(parts, app).await? {
+            return Ok(Self {
+                party: Party::EndUser(user),
+                secret: None,
+            });
+        }
+
+        let party = Party::Account(caller(parts, app, Scope::Connect).await?);
+        let secret = presented_secret(&parts.headers).ok_or(ErrorCode::Unauthenticated)?;
+        Ok(Self {
+            party,
+            secret: Some(secret),
+        })
+    }
+}
+
+/// A stream's reader, authenticated by credential or ticket.
+pub struct Reader(pub Party);
+
+impl FromRequestParts<Arc<App>> for Reader {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        #[derive(Deserialize)]
+        struct TicketParam {
+            ticket: Option<String>,
+        }
+        if let Some(user) = end_user(parts, app).await? {
+            return Ok(Self(Party::EndUser(user)));
+        }
+
+        let shown = read_query::<TicketParam>(&parts.uri)
+            .ok()
+            .and_then(|shown| shown.ticket);
+
+        // Only this server's own headers override a ticket, because gateways add unrelated keys.
+        let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
+            // A first read follows its task's submission. One that resumes is checked like any
+            // other request.
+            if parts.uri.query().is_none_or(|query| query == "parts=true")
+                && !is_resuming(&parts.uri, &parts.headers)
+            {
+                return Ok(Self(Party::from_request_parts(parts, app).await?));
+            }
+            return Ok(Self(Party::Account(
+                caller(parts, app, scope_of(parts)).await?,
+            )));
+        };
+
+        let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
+        let from = Origin::from_request_parts(parts, app).await?.address;
+        let party = by_ticket(
+            app,
+            &shown,
+            task,
+            is_resuming(&parts.uri, &parts.headers),
+            from,
+        )
+        .await?;
+
+        app.core
+            .cluster_usage
+            .take_request(party.principal().credential, party.principal().tenant)?;
+        Ok(Self(party))
+    }
+}
+
+/// Resolves a ticket to its creator, on whose behalf the bearer reads.
+async fn by_ticket(
+    app: &App,
+    shown: &str,
+    task: TaskId,
+    is_resuming: bool,
+    from: IpAddr,
+) -> Result<Party, Refused> {
+    let ticket = Secret::presented(shown.trim()).ok_or_else(no_ticket)?;
+    // Taken before the read, so that a concurrent revocation also closes the stream being opened.
+    let as_of = app.core.connections.ends();
+    let now = app.core.environment.now();
+    let known = |error: StoreError| {
+        if error == StoreError::NotFound {
+            no_ticket()
+        } else {
+            error.into()
+        }
+    };
+
+    let until = now.plus_ms(USED_MS);
+    let ticket = app
+        .core
+        .accounts
+        .use_stream_ticket(ticket.hash(), task, now, until)
+        .await
+        .map_err(known)?;
+
+    // Once the task has ended, a used ticket can resume but not start over.
+    if ticket.is_used && !is_resuming && app.core.tasks.queries.get(task).await?.status.is_final() {
+        return Err(no_ticket());
+    }
+
+    if let Some(identity) = ticket.end_user {
+        let mut caller = app.end_users.caller(identity, from).await?;
+        // The token's targets were checked when the ticket was made.
+        caller.user.targets = None;
+        return Ok(Party::EndUser(Arc::new(caller)));
+    }
+
+    let (credential, agent) = app
+        .core
+        .accounts
+        .caller_by_hash(ticket.maker)
+        .await
+        .map_err(known)?;
+    if !credential.is_live(now) {
+        return Err(no_ticket());
+    }
+
+    let may_act = |agent: &Agent| agent.status.may_connect();
+    let tenant = match (
+        agent.as_ref().and_then(|agent| agent.owner),
+        credential.owner,
+    ) {
+        (Some(user), _) | (None, Owner::User(user)) => Tenant::User(user),
+        (None, Owner::Agent(agent)) => Tenant::Agent(agent),
+    };
+
+    let (user, agent) = match (credential.owner, ticket.agent) {
+        (Owner::Agent(_), _) => (
+            None,
+            Some(agent.filter(may_act).ok_or(ErrorCode::Forbidden)?.id),
+        ),
+        (Owner::User(user), None) => (Some(user), None),
+        (Owner::User(user), Some(chosen)) => {
+            let agent = app.core.agents.get(chosen).await?;
+            let is_theirs = may_act(&agent) && agent.owner == Some(user);
+            (
+                Some(user),
+                Some(is_theirs.then_some(chosen).ok_or(ErrorCode::Forbidden)?),
+            )
+        }
+    };
+
+    Ok(Party::from(Principal {
+        address: Some(from),
+        credential: credential.id,
+        kind: credential.kind,
+        agent,
+        user,
+        scopes: credential.scopes,
+        expires_at: credential.expires_at,
+        as_of,
+        tenant,
+    }))
+}
+
+fn no_ticket() -> Refused {
+    let message = "the stream ticket in the URL has expired or is for another task. Create a new stream \
+        ticket, and use it within a minute";
+    Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
+}
