@@ -27,10 +27,15 @@ pub mod tasks;
 pub mod usage;
 pub mod webhooks;
 
-use self::admin::{actions, instances, report};
+use self::accounts::{auth, erasure, keys};
+use self::admin::{actions, agent_classes, instances, report};
+use self::agents::{analytics, blocks, discovery};
 use self::conversations::states;
-use self::realtime::{history, interventions, rest as v1, tokens};
+use self::messages::{handoffs, teams};
+use self::money::{ledger, negotiations, payments};
+use self::realtime::{apps, history, interventions, namespaces, rest as v1, tokens};
 use self::schedules::delegation;
+use self::streams::{chunk, chunk_lines, tickets};
 use self::tasks::{bulk, cleanups, events, hirings, questions, steps};
 use crate::http::endpoint::endpoints;
 use crate::http::needs::{BodyLimit, Credential, Duration, Form, Idempotency, Needs, Output};
@@ -139,78 +144,58 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(endpoints!(instances::instance_database))
         .endpoint(endpoints!(admin::create_user, admin::list_users))
         .endpoint(endpoints!(admin::set_user_status))
-        .endpoint(endpoints!(accounts::erasure::remove_user))
+        .endpoint(endpoints!(erasure::remove_user))
         .endpoint(endpoints!(admin::create_token, admin::list_tokens))
         .endpoint(endpoints!(admin::revoke_token))
         .endpoint(endpoints!(admin::set_agent_status))
         .endpoint(endpoints!(
-            admin::agent_classes::show_agent_class,
-            admin::agent_classes::assign_agent_class,
-            admin::agent_classes::remove_agent_class
+            agent_classes::show_agent_class,
+            agent_classes::assign_agent_class,
+            agent_classes::remove_agent_class
         ))
         .endpoint(endpoints!(admin::crash_stream))
         .endpoint(endpoints!(admin::move_clock))
-        .endpoint(endpoints!(agents::analytics::all_metrics))
-        .endpoint(endpoints!(agents::analytics::all_revenue))
+        .endpoint(endpoints!(analytics::all_metrics))
+        .endpoint(endpoints!(analytics::all_revenue))
         .endpoint(endpoints!(admin::show_cluster))
         .area("agents", API)
         .endpoint(endpoints!(agents::register))
         .endpoint(endpoints!(agents::create, agents::list))
         .endpoint(endpoints!(agents::assign))
-        .endpoint(endpoints!(agents::discovery::discover))
-        .endpoint(endpoints!(agents::discovery::capabilities))
+        .endpoint(endpoints!(discovery::discover))
+        .endpoint(endpoints!(discovery::capabilities))
         .endpoint_with(
-            endpoints!(
-                agents::show,
-                agents::update,
-                accounts::erasure::remove_agent
-            ),
+            endpoints!(agents::show, agents::update, erasure::remove_agent),
             ERASABLE,
         )
         .endpoint(endpoints!(agents::set_public_key))
-        .endpoint_with(
-            endpoints!(accounts::keys::create_key, accounts::keys::list_keys),
-            ALSO_OPERATOR,
-        )
-        .endpoint_with(endpoints!(accounts::keys::revoke_key), ALSO_OPERATOR)
+        .endpoint_with(endpoints!(keys::create_key, keys::list_keys), ALSO_OPERATOR)
+        .endpoint_with(endpoints!(keys::revoke_key), ALSO_OPERATOR)
         .area("auth", API)
-        .endpoint(endpoints!(accounts::auth::authenticate))
-        .endpoint(endpoints!(accounts::auth::logout))
-        .endpoint(endpoints!(accounts::auth::rotate_key))
+        .endpoint(endpoints!(auth::authenticate))
+        .endpoint(endpoints!(auth::logout))
+        .endpoint(endpoints!(auth::rotate_key))
         .area("apps", ALSO_OPERATOR)
-        .endpoint(endpoints!(realtime::apps::create, realtime::apps::list))
+        .endpoint(endpoints!(apps::create, apps::list))
+        .endpoint(endpoints!(apps::show, apps::update, apps::remove))
+        .endpoint(endpoints!(apps::create_key, apps::list_keys))
+        .endpoint(endpoints!(apps::revoke_key))
+        .endpoint(endpoints!(namespaces::list_namespaces))
         .endpoint(endpoints!(
-            realtime::apps::show,
-            realtime::apps::update,
-            realtime::apps::remove
-        ))
-        .endpoint(endpoints!(
-            realtime::apps::create_key,
-            realtime::apps::list_keys
-        ))
-        .endpoint(endpoints!(realtime::apps::revoke_key))
-        .endpoint(endpoints!(realtime::namespaces::list_namespaces))
-        .endpoint(endpoints!(
-            realtime::namespaces::put_namespace,
-            realtime::namespaces::remove_namespace
+            namespaces::put_namespace,
+            namespaces::remove_namespace
         ))
         .area("blocks", API)
-        .endpoint(endpoints!(agents::blocks::list, agents::blocks::create))
-        .endpoint(endpoints!(agents::blocks::remove))
+        .endpoint(endpoints!(blocks::list, blocks::create))
+        .endpoint(endpoints!(blocks::remove))
 }
 
 fn work(routes: Routes) -> Routes {
     routes
         .area("tasks", API)
         .endpoint_with(endpoints!(tasks::create, tasks::list), NEW_TASK)
-        .endpoint_with(
-            endpoints!(tasks::show, accounts::erasure::remove_task),
-            ERASABLE,
-        )
-        .endpoint_with(
-            endpoints!(accounts::erasure::remove_external_client),
-            ERASABLE,
-        )
+        .endpoint_with(endpoints!(tasks::show, erasure::remove_task), ERASABLE)
+        .endpoint_with(endpoints!(erasure::remove_external_client), ERASABLE)
         .endpoint_with(endpoints!(tasks::complete), TASK_OUTPUT)
         .endpoint_with(endpoints!(tasks::fail), TASK_OUTPUT)
         .endpoint_with(endpoints!(tasks::cancel), ALSO_END_USER)
@@ -291,16 +276,10 @@ fn collaboration(routes: Routes) -> Routes {
         .endpoint(endpoints!(conversations::stop))
         .endpoint_with(endpoints!(conversations::events), EVENTS)
         .area("streams", API)
-        .endpoint_with(
-            endpoints!(streams::chunk::emit_chunk),
-            streams::chunk::NEEDS,
-        )
-        .endpoint_with(
-            endpoints!(streams::chunk_lines::emit_chunks),
-            streams::chunk_lines::NEEDS,
-        )
+        .endpoint_with(endpoints!(chunk::emit_chunk), chunk::NEEDS)
+        .endpoint_with(endpoints!(chunk_lines::emit_chunks), chunk_lines::NEEDS)
         .endpoint_with(endpoints!(streams::read), EVENTS)
-        .endpoint_with(endpoints!(streams::tickets::create), ALSO_END_USER)
+        .endpoint_with(endpoints!(tickets::create), ALSO_END_USER)
         .area("hirings", API)
         .endpoint_with(endpoints!(hirings::hire), WAITS_FOR_AGENT)
         .endpoint(endpoints!(hirings::list))
@@ -311,15 +290,15 @@ fn collaboration(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(hirings::retry), WAITS_FOR_AGENT)
         .endpoint(endpoints!(hirings::list_messages, hirings::add_message))
         .area("teams", API)
-        .endpoint(endpoints!(messages::teams::create, messages::teams::list))
-        .endpoint(endpoints!(messages::teams::show))
-        .endpoint(endpoints!(messages::teams::add_member))
-        .endpoint(endpoints!(messages::teams::remove_member))
-        .endpoint(endpoints!(messages::teams::open_vote))
-        .endpoint(endpoints!(messages::teams::cast_ballot))
-        .endpoint(endpoints!(messages::teams::entries))
-        .endpoint(endpoints!(messages::teams::resolve))
-        .endpoint(endpoints!(messages::teams::reward))
+        .endpoint(endpoints!(teams::create, teams::list))
+        .endpoint(endpoints!(teams::show))
+        .endpoint(endpoints!(teams::add_member))
+        .endpoint(endpoints!(teams::remove_member))
+        .endpoint(endpoints!(teams::open_vote))
+        .endpoint(endpoints!(teams::cast_ballot))
+        .endpoint(endpoints!(teams::entries))
+        .endpoint(endpoints!(teams::resolve))
+        .endpoint(endpoints!(teams::reward))
 }
 
 fn storage(routes: Routes) -> Routes {
@@ -387,49 +366,46 @@ fn dealings(routes: Routes) -> Routes {
         .endpoint(endpoints!(messages::reject))
         .endpoint(endpoints!(messages::redeliver))
         .area("handoffs", API)
-        .endpoint(endpoints!(messages::handoffs::show))
-        .endpoint(endpoints!(messages::handoffs::accept))
-        .endpoint(endpoints!(messages::handoffs::decline))
-        .endpoint_with(endpoints!(messages::handoffs::complete), OTHER_OUTPUT)
-        .endpoint_with(endpoints!(messages::handoffs::fail), OTHER_OUTPUT)
+        .endpoint(endpoints!(handoffs::show))
+        .endpoint(endpoints!(handoffs::accept))
+        .endpoint(endpoints!(handoffs::decline))
+        .endpoint_with(endpoints!(handoffs::complete), OTHER_OUTPUT)
+        .endpoint_with(endpoints!(handoffs::fail), OTHER_OUTPUT)
         .area("negotiations", API)
-        .endpoint(endpoints!(
-            money::negotiations::create,
-            money::negotiations::list
-        ))
-        .endpoint(endpoints!(money::negotiations::show))
-        .endpoint(endpoints!(money::negotiations::counter))
-        .endpoint(endpoints!(money::negotiations::accept))
-        .endpoint(endpoints!(money::negotiations::reject))
-        .endpoint(endpoints!(money::negotiations::agreement))
-        .endpoint(endpoints!(money::negotiations::server_key))
+        .endpoint(endpoints!(negotiations::create, negotiations::list))
+        .endpoint(endpoints!(negotiations::show))
+        .endpoint(endpoints!(negotiations::counter))
+        .endpoint(endpoints!(negotiations::accept))
+        .endpoint(endpoints!(negotiations::reject))
+        .endpoint(endpoints!(negotiations::agreement))
+        .endpoint(endpoints!(negotiations::server_key))
         .area("ledger", API)
-        .endpoint(endpoints!(money::ledger::credit))
-        .endpoint(endpoints!(money::ledger::debit))
-        .endpoint(endpoints!(money::ledger::audit))
-        .endpoint(endpoints!(money::ledger::totals))
-        .endpoint(endpoints!(money::ledger::withdraw_fees))
-        .endpoint(endpoints!(money::ledger::transfer))
-        .endpoint(endpoints!(money::ledger::balance))
-        .endpoint(endpoints!(money::ledger::transactions))
-        .endpoint(endpoints!(money::ledger::of_task))
+        .endpoint(endpoints!(ledger::credit))
+        .endpoint(endpoints!(ledger::debit))
+        .endpoint(endpoints!(ledger::audit))
+        .endpoint(endpoints!(ledger::totals))
+        .endpoint(endpoints!(ledger::withdraw_fees))
+        .endpoint(endpoints!(ledger::transfer))
+        .endpoint(endpoints!(ledger::balance))
+        .endpoint(endpoints!(ledger::transactions))
+        .endpoint(endpoints!(ledger::of_task))
         .area("payments", API)
-        .endpoint(endpoints!(money::payments::open, money::payments::list))
-        .endpoint(endpoints!(money::payments::show))
-        .endpoint(endpoints!(money::payments::accept))
-        .endpoint(endpoints!(money::payments::cancel))
-        .endpoint(endpoints!(money::payments::list_all))
-        .endpoint(endpoints!(money::payments::resolve))
+        .endpoint(endpoints!(payments::open, payments::list))
+        .endpoint(endpoints!(payments::show))
+        .endpoint(endpoints!(payments::accept))
+        .endpoint(endpoints!(payments::cancel))
+        .endpoint(endpoints!(payments::list_all))
+        .endpoint(endpoints!(payments::resolve))
 }
 
 /// Routes for analytics, notifications and node operations.
 fn node(routes: Routes) -> Routes {
     routes
         .area("analytics", API)
-        .endpoint(endpoints!(agents::analytics::metrics))
-        .endpoint(endpoints!(agents::analytics::time_series))
-        .endpoint(endpoints!(agents::analytics::revenue))
-        .endpoint(endpoints!(agents::analytics::heatmap))
+        .endpoint(endpoints!(analytics::metrics))
+        .endpoint(endpoints!(analytics::time_series))
+        .endpoint(endpoints!(analytics::revenue))
+        .endpoint(endpoints!(analytics::heatmap))
         .area("webhooks", API)
         .endpoint(endpoints!(webhooks::create, webhooks::list))
         .endpoint(endpoints!(webhooks::show, webhooks::remove))

@@ -23,6 +23,7 @@ use muster_protocol::wire::event_stream::Place;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use self::tickets::Reader;
 use super::common::extract::{Id, Params, State};
 use super::common::party::Party;
 use super::common::views::{Envelope, Refusals};
@@ -30,8 +31,6 @@ use crate::app::App;
 use crate::http::answer::{Answer, Refused};
 use crate::http::event_stream;
 use crate::http::peer::Origin;
-use events;
-use tickets::Reader;
 
 /// Where to start: a seq or an event `id`. The first valid one applies.
 #[derive(Default, Deserialize, IntoParams)]
