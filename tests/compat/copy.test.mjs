@@ -26,10 +26,11 @@ const contentOf = async (store) =>
     : (await filesIn(store)).filter(({ name }) => name !== "copied");
 
 /** A copy treats the step records of all libraries alike, so only the library that takes the least CPU replays them. */
-const withOneLibrary = ({ stepValues, stepRecords, ...others } = {}) => ({
-  ...others,
-  stepRecords: stepRecords?.filter(({ language }) => language === "rust"),
-});
+function withOneLibrary({ stepValues, ...parts } = {}) {
+  for (const name of ["stepRecords", "market", "cleanups"])
+    parts[name] = parts[name]?.filter(({ language }) => language === "rust");
+  return parts;
+}
 
 async function copy(from, to) {
   const before = await contentOf(from);

@@ -4,6 +4,7 @@
 
 import { fillFirst } from "./accounts-and-tasks.mjs";
 import { continueApps, fillApps } from "./apps.mjs";
+import { continueCleanups, fillCleanups } from "./cleanups.mjs";
 import { continueConversations, fillConversations } from "./conversations.mjs";
 import { continueDoors, fillDoors } from "./doors.mjs";
 import { continueEndUsers, fillEndUsers } from "./end-users.mjs";
@@ -11,6 +12,7 @@ import { continueEvents, fillEvents } from "./events.mjs";
 import { continueFiles, fillFiles } from "./files.mjs";
 import { fillFrameworks } from "./frameworks.mjs";
 import { continueHosted, fillHosted } from "./hosted.mjs";
+import { continueMarket, fillMarket } from "./market.mjs";
 import { continuePackedStreams, fillPackedStreams, packChunks } from "./packed-streams.mjs";
 import { continueParked, fillParked } from "./parked.mjs";
 import { continueQueues, fillQueues } from "./queues.mjs";
@@ -18,6 +20,7 @@ import { continueRules, fillRules } from "./rules.mjs";
 import { continueSchedules, fillSchedules } from "./schedules.mjs";
 import { continueStepRecords, fillStepRecords } from "./step-records.mjs";
 import { continueStepValues, fillStepValues } from "./step-values.mjs";
+import { continueStickyWorkers, fillStickyWorkers } from "./sticky-workers.mjs";
 import { continueUsage, fillUsage } from "./usage.mjs";
 import { continueWaits, fillWaits } from "./waits.mjs";
 
@@ -36,6 +39,9 @@ export async function tell(server, libraries) {
     frameworks: await fillFrameworks(server, libraries),
     stepRecords: await fillStepRecords(server, libraries),
     stepValues: await fillStepValues(server, libraries),
+    cleanups: await fillCleanups(server, libraries),
+    market: await fillMarket(server, libraries),
+    stickyWorkers: await fillStickyWorkers(server),
     rules: await fillRules(server),
     usage: await fillUsage(server),
     schedules: await fillSchedules(server),
@@ -88,6 +94,12 @@ export async function finish(t, { server, who, unfinished = {} }, libraries, kep
       "recorded values and errors keep their classes",
       (left) => continueStepValues(server, left, libraries),
     ],
+    market: [
+      "each library finishes its deals, votes, charges and message handlers",
+      (left) => continueMarket(server, left, libraries),
+    ],
+    cleanups: ["each library runs the cleanups that it deferred", (left) => continueCleanups(server, left, libraries)],
+    stickyWorkers: ["tasks and turns return to their sticky worker", (left) => continueStickyWorkers(server, left)],
     // These move the node's clock, which ends the leases and tokens of those above.
     hosted: [
       "a hosted instance has its state, database and timers",

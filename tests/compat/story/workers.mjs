@@ -13,6 +13,7 @@ export const LANGUAGES = ["python", "typescript", "rust"];
 /** These are copied into a scratch project, because a file's location decides which `muster-agents` it imports. */
 const JAVASCRIPT_FILES = [
   "libraries/programs/program.mjs",
+  "libraries/programs/fleet.mjs",
   "libraries/lib/script.mjs",
   "compat/programs/values.mjs",
   "compat/programs/ai-sdk.mjs",
@@ -32,6 +33,16 @@ export function scriptWorker(language, libraries, settings) {
     rust: [libraries.rustWorker],
   }[language];
   return [...program, JSON.stringify({ slots: 10, drainMs: 1_000, ...settings })];
+}
+
+/** The command of a worker that negotiates, votes and handles messages. libraries/lib/fleet-cases.mjs describes it. */
+export function fleetWorker(language, libraries, handlers) {
+  const program = {
+    python: commandOf("libraries/programs/fleet.py"),
+    typescript: commandOf("libraries/programs/fleet.mjs"),
+    rust: [libraries.rustWorker, "fleet"],
+  }[language];
+  return [...program, JSON.stringify({ handlers })];
 }
 
 /**
