@@ -223,7 +223,7 @@ impl Serve {
 
 /// Which server, and as whom.
 #[derive(Args)]
-struct Server {
+pub(crate) struct Server {
     /// The URL of the node. Default: the listen address in MUSTER_HTTP_LISTEN or in the MUSTER_CONFIG file, or else
     /// http://127.0.0.1:4000.
     #[arg(long, env = "MUSTER_URL")]
