@@ -23,17 +23,41 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ("node/store/src", &["tables"]),
     ("node/src", &["rest"]),
 ];
+/// The sources of a crate, and a module in it that has no cycle at any depth.
+const FULLY_LAYERED: [(&str, &[&str]); 4] = [
+    ("node/store/src", &["tables"]),
+    ("actors/src", &["realtime"]),
+    ("actors/src", &["hosted"]),
+    ("sdk/rust/src", &[]),
+];
 
 /// A path from the root of its crate.
 type Path = Vec<String>;
 
-/// Expands the path or `use` tree at the start of `text` into `paths`, and returns the text after
-/// it.
-fn expand<'a>(mut prefix: Path, text: &'a str, paths: &mut Vec<Path>) -> &'a str {
+/// A path that appears in the source of a module.
+struct Mention {
+    path: Path,
+    /// The last segment of the path, or the name after `as`.
+    local_name: String,
+}
+
+fn is_identifier_part(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
+}
+
+/// Splits `text` after the identifier at its start.
+fn split_identifier(text: &str) -> (&str, &str) {
+    let end = text.find(|character| !is_identifier_part(character));
+    text.split_at(end.unwrap_or(text.len()))
+}
+
+/// Expands the path or `use` tree at the start of `text` into `mentions`, and returns the text
+/// after it.
+fn expand<'a>(mut prefix: Path, text: &'a str, mentions: &mut Vec<Mention>) -> &'a str {
     let text = text.trim_start();
     if let Some(mut rest) = text.strip_prefix('{') {
         loop {
-            rest = expand(prefix.clone(), rest, paths);
+            rest = expand(prefix.clone(), rest, mentions);
             let (skipped, after) = rest.split_at(rest.find([',', '}']).unwrap() + 1);
             if skipped.ends_with('}') {
                 return after;
@@ -42,10 +66,7 @@ fn expand<'a>(mut prefix: Path, text: &'a str, paths: &mut Vec<Path>) -> &'a str
         }
     }
 
-    let (word, rest) = text.split_at(
-        text.find(|c: char| !c.is_alphanumeric() && c != '_')
-            .unwrap(),
-    );
+    let (word, rest) = split_identifier(text);
     match word {
         "crate" => prefix.clear(),
         "super" => _ = prefix.pop(),
@@ -54,30 +75,79 @@ fn expand<'a>(mut prefix: Path, text: &'a str, paths: &mut Vec<Path>) -> &'a str
     }
 
     if let Some(rest) = rest.strip_prefix("::") {
-        return expand(prefix, rest, paths);
+        return expand(prefix, rest, mentions);
     }
 
-    paths.push(prefix);
+    let local_name = match rest.strip_prefix(" as ") {
+        Some(alias) => split_identifier(alias).0,
+        None if word.is_empty() => "",
+        None => prefix.last().map_or("", String::as_str),
+    };
+    mentions.push(Mention {
+        local_name: local_name.to_owned(),
+        path: prefix,
+    });
     rest
 }
 
-/// The paths within its crate that the source of a module names.
-fn paths_named(module: &Path, text: &str) -> Vec<Path> {
-    let code: String = without_tests(text)
+/// The paths in the source of one module, resolved as if each began with `self::`.
+#[derive(Default)]
+struct ModulePaths {
+    in_use_declarations: Vec<Mention>,
+    in_code: Vec<Mention>,
+}
+
+fn paths_in(module: &Path, source: &str) -> ModulePaths {
+    let lines: Vec<&str> = without_tests(source)
         .lines()
         .filter(|line| !line.trim_start().starts_with("//"))
         .collect();
-    let mut paths = Vec::new();
+    let code = lines.join("\n");
+
+    let mut paths = ModulePaths::default();
+    let mut previous_word = "";
     let mut rest = code.as_str();
-    while let Some(at) = ["crate::", "super::", "self::"]
-        .iter()
-        .filter_map(|start| rest.find(start))
-        .min()
-    {
-        rest = expand(module.clone(), &rest[at..], &mut paths);
+    while let Some(start) = rest.find(is_identifier_part) {
+        let (word, after_word) = split_identifier(&rest[start..]);
+        if !after_word.starts_with("::") {
+            rest = after_word;
+        } else if previous_word == "use" {
+            let mentions = &mut paths.in_use_declarations;
+            rest = expand(module.clone(), &rest[start..], mentions);
+        } else {
+            rest = expand(module.clone(), &rest[start..], &mut paths.in_code);
+        }
+        previous_word = word;
     }
 
     paths
+}
+
+/// Returns the module that a file defines. The file name is relative to the crate's sources.
+fn module_of_file(file: &str) -> Path {
+    if file == "lib.rs" {
+        return Path::new();
+    }
+
+    let name = file.trim_end_matches(".rs").trim_end_matches("/mod");
+    name.split('/').map(str::to_owned).collect()
+}
+
+/// Follows imports and re-exports to the module that defines the item at `path`.
+fn resolve(path: &Path, imports: &BTreeMap<Path, &Path>) -> Path {
+    let mut resolved = path.clone();
+
+    // Following each import only once ends the loop for a declaration such as `use retry::retry`.
+    let mut followed = BTreeSet::new();
+    while let Some((alias, target)) = (1..=resolved.len())
+        .filter_map(|length| imports.get_key_value(&resolved[..length]))
+        .find(|(alias, _)| !followed.contains(alias))
+    {
+        followed.insert(alias);
+        resolved = [target, &resolved[alias.len()..]].concat();
+    }
+
+    resolved
 }
 
 /// Each pair of sibling modules of which the first uses the second. File names are relative to the
@@ -85,37 +155,40 @@ fn paths_named(module: &Path, text: &str) -> Vec<Path> {
 fn dependencies<'a>(
     sources: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> BTreeSet<(Path, Path)> {
-    let mut uses = Vec::new();
-    for (file, text) in sources {
-        let module: Path = file
-            .trim_end_matches(".rs")
-            .trim_end_matches("/mod")
-            .split('/')
-            .map(str::to_owned)
-            .collect();
-        uses.extend(
-            paths_named(&module, text)
-                .into_iter()
-                .map(|path| (module.clone(), path)),
-        );
+    let mut modules = BTreeMap::new();
+    for (file, source) in sources {
+        let module = module_of_file(file);
+        let paths = paths_in(&module, source);
+        modules.insert(module, paths);
     }
 
-    // A module may reach a sibling's item through an export of their parent.
-    let exports: BTreeMap<Path, &Path> = uses
-        .iter()
-        .filter(|(module, path)| path.len() > module.len() + 1 && path.starts_with(module))
-        .map(|(module, path)| ([module, &path[path.len() - 1..]].concat(), path))
-        .collect();
+    let mut imports = BTreeMap::new();
+    for (module, paths) in &modules {
+        for import in &paths.in_use_declarations {
+            let mut alias = module.clone();
+            alias.push(import.local_name.clone());
 
-    let siblings = |(module, path): &(Path, Path)| {
-        let path = exports.get(path).copied().unwrap_or(path);
-        let depth = module
-            .iter()
-            .zip(path)
-            .position(|(own, used)| own != used)?;
-        Some((module[..=depth].to_vec(), path[..=depth].to_vec()))
-    };
-    uses.iter().filter_map(siblings).collect()
+            // A function may be imported under the name of a submodule, which it does not hide.
+            if !modules.contains_key(&alias) {
+                imports.insert(alias, &import.path);
+            }
+        }
+    }
+
+    let mut sibling_pairs = BTreeSet::new();
+    for (module, paths) in &modules {
+        for mention in paths.in_use_declarations.iter().chain(&paths.in_code) {
+            // A module depends both on the module that it names and on the item's real home.
+            for used in [&mention.path, &resolve(&mention.path, &imports)] {
+                let first_difference = module.iter().zip(used).position(|(a, b)| a != b);
+                if let Some(depth) = first_difference {
+                    sibling_pairs.insert((module[..=depth].to_vec(), used[..=depth].to_vec()));
+                }
+            }
+        }
+    }
+
+    sibling_pairs
 }
 
 fn dependencies_of(folder: &str) -> BTreeSet<(Path, Path)> {
@@ -185,6 +258,40 @@ fn the_task_code_has_no_cycle_at_any_depth() {
     }
 
     none("cycles", &problems);
+}
+
+#[test]
+fn the_fully_layered_folders_have_no_cycle_at_any_depth() {
+    let mut problems = Vec::new();
+    for (folder, parent) in FULLY_LAYERED {
+        let is_inside =
+            |module: &Path| module.len() > parent.len() && module[..parent.len()] == *parent;
+
+        let dependencies = dependencies_of(folder);
+        assert!(
+            dependencies.iter().any(|(from, _)| is_inside(from)),
+            "{folder} has no modules in {parent:?}"
+        );
+
+        let found = cycles(&dependencies, is_inside);
+        problems.extend(found.iter().map(|cycle| format!("{folder}: {cycle}")));
+    }
+
+    none("cycles", &problems);
+}
+
+#[test]
+fn a_cycle_is_found_through_reexports_and_imported_modules() {
+    let sources = [
+        ("lib.rs", "pub use crate::a::A; pub use b::Inner as B;"),
+        ("a.rs", "fn f() { crate::B::new() }"),
+        ("b/mod.rs", "pub use x::Inner;"),
+        ("b/x.rs", "use crate::{A, b}; fn f() { b::y::g() }"),
+        ("b/y.rs", "use crate::B;"),
+    ];
+
+    let expected = ["a uses b", "b uses a", "b::x uses b::y", "b::y uses b::x"];
+    assert_eq!(cycles(&dependencies(sources), |_| true), expected);
 }
 
 #[test]
