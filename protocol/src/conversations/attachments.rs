@@ -1,4 +1,5 @@
-//! The `file` parts of a turn's message and context.
+//! Finds the attached files in the input of a conversation turn. They are the `file` parts of the
+//! turn's message, and of its context (imported earlier messages).
 
 use memchr::memmem;
 use serde::Deserialize;
@@ -18,7 +19,7 @@ pub enum FileForm {
     Reference,
 }
 
-/// The documents that have files. The others are not parsed.
+/// A turn's message and context. Each is parsed only if it contains a file.
 pub struct Attachments {
     message: Option<Message<Part>>,
     context: Option<Vec<Message<Part>>>,
@@ -29,7 +30,8 @@ fn with_files(document: Option<&Json>) -> Option<&Json> {
 }
 
 impl Attachments {
-    /// Takes the documents in their stored form, in which a part begins with its type.
+    /// Parses the documents. They must be in the stored format, in which each part begins with its
+    /// `type` field.
     #[must_use]
     pub fn of(message: Option<&Json>, context: Option<&Json>) -> Self {
         Self {
@@ -38,7 +40,7 @@ impl Attachments {
         }
     }
 
-    /// The newest message's first.
+    /// Returns the file parts, starting with those of the newest message.
     pub fn parts(&mut self) -> Vec<&mut Part> {
         let messages = self
             .message
@@ -50,6 +52,7 @@ impl Attachments {
             .collect()
     }
 
+    /// Writes the parsed documents back, including any changes to their parts.
     pub fn write_to(self, message: &mut Option<Json>, context: &mut Option<Json>) {
         *message = self.message.as_ref().map(Json::of).or(message.take());
         *context = self.context.as_ref().map(Json::of).or(context.take());

@@ -1,4 +1,9 @@
-//! A conversation's record, and the rules that order its turns.
+//! A conversation's record, and the logic that orders its turns.
+//!
+//! A *turn* is the task that answers one message. Each turn follows a previous turn, so the turns
+//! form a tree, and the *head* is the turn that the next one follows by default. An *instruction*
+//! is a turn whose message comes from the backend or from another task, such as a reminder, and is
+//! hidden from the end user.
 
 use serde_json::json;
 
@@ -17,14 +22,14 @@ use crate::tasks::record::Task;
 use crate::tasks::record::last_worker::LastWorker;
 
 const NAME_CHARS_MAX: usize = 128;
-/// How many posted results and reminders may wait in one conversation. Its row lists them, and is
-/// rewritten for each.
+/// How many instructions from tasks and schedules may be waiting in one conversation. The
+/// conversation's row lists them all, and is rewritten for each one.
 const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
-/// A restore raises each version to a multiple of this, which tells the versions before it from
-/// those after it.
+/// A restore from a backup raises each version to a multiple of this number, so that versions from
+/// before and after the restore can be told apart.
 const VERSIONS_PER_RESTORE: u64 = 1 << 24;
 
-/// Whose conversations: a client agent's own, or those of one of its external clients.
+/// The owner of conversations, which is either a client agent or one of that agent's end users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConversationOwner {
     pub client: AgentId,
@@ -46,8 +51,8 @@ impl ConversationOwner {
         })
     }
 
-    /// The ids under which this owner's conversations are counted: the owner's own id, and the
-    /// client agent's.
+    /// Returns the ids under which this owner's conversations are counted, which are the owner's id
+    /// and the client agent's id.
     #[must_use]
     pub fn counted_as(&self) -> [[u8; 16]; 2] {
         [self.id(), *self.client.as_bytes()]
@@ -64,7 +69,8 @@ impl ConversationOwner {
         ])
     }
 
-    /// An id follows from owner and name, so a conversation can be followed before it exists.
+    /// Returns the id of the conversation with this name. The id is derived from the owner and the
+    /// name, so a client can subscribe to a conversation before it exists.
     pub fn conversation(&self, name: &str) -> Result<ConversationId, Refusal> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.:@".contains(&byte);
         if !(1..=NAME_CHARS_MAX).contains(&name.len())
@@ -83,7 +89,7 @@ impl ConversationOwner {
     }
 }
 
-/// A turn, and the length of the path from the root to it.
+/// A turn and its depth in the tree of turns. A first turn has depth 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub task: TaskId,
@@ -106,12 +112,13 @@ pub struct Conversation {
     /// The turns that have not ended, oldest first. Only the first may run.
     pub open: Vec<TaskId>,
     pub version: u64,
-    /// The version before its first change. Versions up to it may be those of a deleted
-    /// conversation of the same name.
+    /// The version before the conversation's first change. Versions up to this one may belong to a
+    /// deleted conversation with the same name.
     pub base_version: u64,
-    /// The version that the last PATCH made.
+    /// The version after the last `PATCH` request.
     pub patched_version: u64,
-    /// Whether the conversation is gone for clients, while its turns are still being erased.
+    /// Whether the conversation is deleted and hidden from clients, while its turns are still being
+    /// erased.
     pub is_deleted: bool,
     /// The worker that last claimed one of its turns.
     pub last_worker: Option<Box<LastWorker>>,
@@ -119,13 +126,13 @@ pub struct Conversation {
     pub updated_at: Timestamp,
 }
 
-/// What the store keeps of a turn beside its task.
+/// The row that is stored for a turn in addition to its task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TurnEntry {
     pub position: Position,
     pub conversation: ConversationId,
     pub previous: Option<TaskId>,
-    /// The client's key, hashed with the conversation's id.
+    /// The client's idempotency key, hashed with the conversation's id.
     pub key: Option<[u8; 16]>,
     pub message_fingerprint: u64,
     pub message_id: Option<String>,
@@ -133,45 +140,46 @@ pub struct TurnEntry {
     pub version: u64,
 }
 
-/// What a client knows a turn by.
+/// The ways in which a client can identify a turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TurnName {
     Task(TaskId),
     Key(String),
-    /// The id of its message. Of several such turns, the newest is meant.
+    /// The id of the turn's message. If several turns match, the newest is used.
     Message(String),
-    /// The turn that it follows, or `None` for a root. Of several such turns, the newest is meant.
+    /// The previous turn, or `None` for a first turn. If several turns match, the newest is used.
     After(Option<TaskId>),
 }
 
-/// What the store keeps of a turn's key.
+/// Hashes a turn's idempotency key for storage.
 #[must_use]
 pub fn stored_key(conversation: ConversationId, key: &str) -> [u8; 16] {
     id_of(&[conversation.as_bytes(), key.as_bytes()])
 }
 
-/// The turns that have followed a failed turn, with a posted result or the like among them. They
-/// follow its retry instead.
+/// The turns that came after a failed turn, if they include an instruction. When the failed turn is
+/// retried, they are moved behind the retry so that they stay in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Followers {
     pub first: TaskId,
-    /// The last of them, which is and stays the conversation's head.
+    /// The last of these turns. It is the conversation's head, and remains so.
     pub head: Position,
 }
 
-/// A turn that has no place yet.
+/// A turn that has not been added to its conversation yet.
 #[derive(Clone, Debug)]
 pub struct NewTurn {
     pub job: Job,
-    /// The conversation as this turn would create it.
+    /// The conversation to create if it does not exist yet.
     pub conversation: Conversation,
-    /// `None` follows the head, and `Some(None)` begins a new root.
+    /// The turn to follow. `None` means the head, and `Some(None)` starts without history.
     pub previous: Option<Option<TaskId>>,
     pub if_busy: IfBusy,
-    /// Whether it is a posted result or a reminder, whose sender cannot try again when the
-    /// conversation is full.
+    /// Whether the turn is a task's posted result or a reminder. Its sender cannot try again later
+    /// if the conversation is full.
     pub cannot_be_resent: bool,
-    /// The task that posts it. The same batch must have an event for that task, which locks it.
+    /// The task that posts this turn. The same transaction must also apply an event to that task,
+    /// in order to lock it.
     pub poster: Option<TaskId>,
     pub followers: Option<Followers>,
     pub has_context: bool,
@@ -181,7 +189,7 @@ pub struct NewTurn {
 }
 
 impl NewTurn {
-    /// A turn that follows the head, and has no key, context or message id.
+    /// Creates a turn that follows the head, and has no key, context or message id.
     #[must_use]
     pub fn new(job: Job, conversation: Conversation, if_busy: IfBusy) -> Self {
         Self {
@@ -200,10 +208,10 @@ impl NewTurn {
     }
 }
 
-/// What became of a new turn.
+/// The result of adding a turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Placed {
-    /// The new turn's key names this earlier turn.
+    /// The turn was not added, because this earlier turn has the same idempotency key.
     Repeated(TaskId),
     Added {
         may_have_siblings: bool,
@@ -223,19 +231,19 @@ impl Placed {
     }
 }
 
-/// What a device's version says about its copy of a conversation.
+/// The state of a client's cached copy of a conversation, judged by the copy's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceCopy {
-    /// It lacks at most the later changes.
+    /// The copy is valid, although it may lack later changes.
     Valid,
-    /// It is of a deleted conversation of the same name.
+    /// The copy belongs to a deleted conversation with the same name.
     OfDeleted,
-    /// It may have changes that a restore has undone.
+    /// The copy may contain changes that were lost when the store was restored from a backup.
     Restored,
 }
 
-/// The version of all conversations in a store that is restored now. It stays below 2^53, for
-/// JavaScript.
+/// Returns the version that all conversations get if the store is restored now. It stays below
+/// 2^53, so that JavaScript can represent it.
 #[must_use]
 pub fn version_after_restore(now: Timestamp) -> u64 {
     now.unix_ms().cast_unsigned() / 10_000 * VERSIONS_PER_RESTORE
@@ -255,20 +263,21 @@ fn title_of(text: &str) -> String {
 }
 
 impl Conversation {
-    /// A conversation that is about to get its first turn, whose message has this text.
+    /// Creates a conversation for its first turn. The title is taken from `text`, which is the text
+    /// of the first message.
     #[must_use]
-    pub fn new(id: ConversationId, name: &str, first: &Task, text: &str) -> Self {
+    pub fn new(id: ConversationId, name: &str, first_turn: &Task, text: &str) -> Self {
         Self {
             id,
             owner: ConversationOwner {
-                client: first.client,
-                external_client: first.external_client.clone(),
+                client: first_turn.client,
+                external_client: first_turn.external_client.clone(),
             },
             name: name.to_owned(),
             title: title_of(text),
             metadata: Json::empty_object(),
             head: None,
-            last_turn: first.id,
+            last_turn: first_turn.id,
             turn_count: 0,
             open: Vec::new(),
             version: 0,
@@ -276,13 +285,13 @@ impl Conversation {
             patched_version: 0,
             is_deleted: false,
             last_worker: None,
-            created_at: first.created_at,
-            updated_at: first.created_at,
+            created_at: first_turn.created_at,
+            updated_at: first_turn.created_at,
         }
     }
 
-    /// Notes that a turn with this input was erased. A title that came from the turn's message is
-    /// erased too.
+    /// Records that a turn with this input was erased. If the title came from that turn's message,
+    /// it is erased too.
     pub fn forget_turn(&mut self, input: &Json, now: Timestamp) {
         if input
             .parse::<TurnInput>()
@@ -294,7 +303,7 @@ impl Conversation {
         self.patched_version = self.next_version(now);
     }
 
-    /// The same conversation, with versions that follow `version`.
+    /// Makes the conversation's versions start after `version`.
     #[must_use]
     pub fn after_version(self, version: u64) -> Self {
         Self {
@@ -304,7 +313,8 @@ impl Conversation {
         }
     }
 
-    /// `version` is the last that a device has seen, or 0.
+    /// Classifies a client's cached copy. `version` is the last version that the client has seen,
+    /// or 0.
     #[must_use]
     pub const fn copy_at(&self, version: u64) -> DeviceCopy {
         if version == 0 {
@@ -329,19 +339,21 @@ impl Conversation {
         }
     }
 
-    /// Whether so many turns are open that a backend's instructions are refused.
+    /// Returns whether so many turns are open that the backend's instructions are rejected. The
+    /// remaining capacity is reserved for the user's messages.
     #[must_use]
     pub const fn is_nearly_full(&self, limits: &Limits) -> bool {
         self.open.len() >= limits.open_turns_max - limits.open_turns_max / 4
     }
 
-    /// Checks a new turn that follows `previous`. Returns the signals for the open turns that it
-    /// supersedes. `instructions` is the number of open turns that are instructions.
+    /// Checks whether a new turn may be added after `previous`. Returns the signals that cancel the
+    /// open turns which it supersedes. `open_instructions` is the number of open turns that are
+    /// instructions.
     pub fn admit(
         &self,
         turn: &NewTurn,
         previous: Option<Position>,
-        instructions: usize,
+        open_instructions: usize,
         limits: &Limits,
     ) -> Result<Vec<(TaskId, Signal)>, Refusal> {
         if turn.has_context && previous.is_some() {
@@ -360,7 +372,7 @@ impl Conversation {
             return Err(ErrorCode::ConversationBusy.into());
         }
 
-        let Some(running) = self.open.first() else {
+        let Some(running_turn) = self.open.first() else {
             return Ok(Vec::new());
         };
 
@@ -371,11 +383,11 @@ impl Conversation {
         match turn.if_busy {
             IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),
             IfBusy::Queue
-                if previous == self.head && self.open.len() - instructions >= limit.value =>
+                if previous == self.head && self.open.len() - open_instructions >= limit.value =>
             {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
-            IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
+            IfBusy::Wait if turn.cannot_be_resent && open_instructions >= OPEN_INSTRUCTIONS_MAX => {
                 let message = format!(
                     "this conversation has too many unfinished instructions (the limit is \
                      {OPEN_INSTRUCTIONS_MAX}). Try again after one has finished"
@@ -389,32 +401,34 @@ impl Conversation {
             IfBusy::Interrupt if previous == self.head => Ok(self
                 .open
                 .iter()
-                .map(|open| (*open, Signal::Interrupt(error.clone())))
+                .map(|open_turn| (*open_turn, Signal::Interrupt(error.clone())))
                 .collect()),
-            // A person who writes instead of answering has moved on.
+            // If the running turn is waiting for an answer and the user sends a new message
+            // instead, the running turn is cancelled.
             IfBusy::Queue if previous == self.head => {
-                Ok(vec![(*running, Signal::CancelIfAsking(error))])
+                Ok(vec![(*running_turn, Signal::CancelIfAsking(error))])
             }
             IfBusy::Queue | IfBusy::Interrupt => {
-                // Each open turn follows the one before it, so those up to `previous` are the new
-                // turn's own history.
-                let is_previous =
-                    |open: &TaskId| previous.is_some_and(|previous| previous.task == *open);
-                let place = self
-                    .open
-                    .iter()
-                    .position(is_previous)
-                    .filter(|_| turn.if_busy == IfBusy::Queue);
-                let superseded = &self.open[place.map_or(0, |place| place + 1)..];
+                // The new turn starts a branch. Each open turn follows the one before it, so the
+                // open turns up to `previous` are the new turn's own history. They survive unless
+                // the new turn interrupts.
+                let is_previous = |open_turn: &TaskId| {
+                    previous.is_some_and(|previous| previous.task == *open_turn)
+                };
+                let first_superseded = match self.open.iter().position(is_previous) {
+                    Some(index) if turn.if_busy == IfBusy::Queue => index + 1,
+                    _ => 0,
+                };
+                let superseded = &self.open[first_superseded..];
                 Ok(superseded
                     .iter()
-                    .map(|open| (*open, Signal::Cancel(error.clone())))
+                    .map(|open_turn| (*open_turn, Signal::Cancel(error.clone())))
                     .collect())
             }
         }
     }
 
-    /// Makes a turn the head. Its job is held if older turns are open.
+    /// Adds a turn and makes it the head. The turn must wait if older turns are still open.
     pub fn append(&mut self, turn: &NewTurn, previous: Option<Position>) -> (Job, TurnEntry) {
         let mut job = turn.job.clone();
         let position = Position {
@@ -447,8 +461,8 @@ impl Conversation {
         (job, entry)
     }
 
-    /// Puts a waiting instruction behind the head, which has just begun another branch. Returns the
-    /// turn that it now follows.
+    /// Moves a waiting instruction behind the head, after the head has started a new branch.
+    /// Returns the turn that the instruction now follows.
     pub fn move_to_end(&mut self, instruction: TaskId) -> Option<Position> {
         let previous = self.head?;
         self.open.retain(|open| *open != instruction);
@@ -460,11 +474,15 @@ impl Conversation {
         Some(previous)
     }
 
-    /// Notes that a turn has ended. Returns the held turn that may run now.
+    /// Records that a turn has ended. Returns the waiting turn that may run now.
     pub fn end_turn(&mut self, task: TaskId) -> Option<TaskId> {
         let was_running = self.open.first() == Some(&task);
         self.open.retain(|open| *open != task);
-        self.open.first().copied().filter(|_| was_running)
+        if was_running {
+            self.open.first().copied()
+        } else {
+            None
+        }
     }
 
     pub fn next_version(&mut self, now: Timestamp) -> u64 {
@@ -473,7 +491,8 @@ impl Conversation {
         self.version
     }
 
-    /// `head` is the stored entry of the turn that the patch names, if there is such a turn.
+    /// Applies a `PATCH` request. `head` is the stored row of the turn that the request names as
+    /// the new head, if that turn exists.
     pub fn patch(
         &mut self,
         patch: &ConversationPatch,

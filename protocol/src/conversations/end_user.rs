@@ -1,4 +1,10 @@
-//! End users: the `sub` of a token, acting as an external client of one of an app's agents.
+//! Decides what an end user may do and see. An end user is a person who uses an application, and is
+//! identified by the `sub` claim of a token. One of the app's agents submits tasks on the user's
+//! behalf.
+//!
+//! A *turn* is the task that answers one chat message. A *target* is a capability or an agent to
+//! which the user may send turns. The *backend* is the application's server, which can set fields
+//! that the user must not see.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,30 +85,37 @@ pub struct IdentityProvider {
     pub tags: Option<BTreeMap<String, String>>,
 }
 
-/// A claim by its name, which may have dots itself, as a URL has.
+/// Looks up a claim by a path with dots. A claim's own name may contain dots too, as a URL does, so
+/// every way of splitting the path is tried.
 fn claim_at(claims: &Json, path: &str) -> Option<Json> {
     let mut fields: BTreeMap<String, Json> = claims.parse().ok()?;
-    let mut inner = path
+    let mut splits = path
         .match_indices('.')
         .map(|(at, _)| (&path[..at], &path[at + 1..]));
     fields
         .remove(path)
-        .or_else(|| inner.find_map(|(name, rest)| claim_at(fields.get(name)?, rest)))
+        .or_else(|| splits.find_map(|(name, rest)| claim_at(fields.get(name)?, rest)))
 }
 
 impl IdentityProvider {
-    /// The tags that a token's claims give. A claim that is absent gives none.
+    /// Returns the tags that are configured to come from a token's claims. A missing claim produces
+    /// no tag.
     pub fn tags_of(&self, claims: &Json) -> Result<Tags, String> {
-        let given = self.tags.iter().flatten().filter_map(|(name, path)| {
-            let claim = claim_at(claims, path).filter(|claim| claim.as_str() != "null")?;
-            let value = tags::text_of(&claim).ok_or_else(|| {
-                format!(
+        let mut pairs = Vec::new();
+        for (name, path) in self.tags.iter().flatten() {
+            let Some(claim) = claim_at(claims, path).filter(|claim| claim.as_str() != "null")
+            else {
+                continue;
+            };
+            let Some(value) = tags::text_of(&claim) else {
+                return Err(format!(
                     "the JWT claim {path} cannot be used as a tag, because its value is an object or an array"
-                )
-            });
-            Some(value.map(|value| (name.clone(), value)))
-        });
-        given.collect()
+                ));
+            };
+            pairs.push((name.clone(), value));
+        }
+
+        Ok(Tags::from_iter(pairs))
     }
 }
 
@@ -123,7 +136,7 @@ pub fn check_targets(targets: &[String], limits: &Limits) -> Result<(), Refusal>
 }
 
 impl EndUserSettings {
-    /// Errors name their field below `end_users`.
+    /// Validates the settings. The field names in errors start with `end_users.`.
     pub fn check(&self, owner: UserId, limits: &Limits) -> Result<(), Refusal> {
         let invalid =
             |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
@@ -152,8 +165,10 @@ impl EndUserSettings {
             tags,
         }) = &self.jwks
         {
-            tags.iter()
-                .try_for_each(|tags| Tags::from_iter(tags.clone()).check("end_users.jwks.tags"))?;
+            if let Some(tags) = tags {
+                Tags::from_iter(tags.clone()).check("end_users.jwks.tags")?;
+            }
+
             for (field, text) in [
                 ("end_users.jwks.url", Some(url)),
                 ("end_users.jwks.issuer", Some(issuer)),
@@ -189,25 +204,24 @@ impl EndUserSettings {
             .map_err(|refusal| refusal.below("end_users.task"))
     }
 
+    /// Returns the task fields that the app applies to its end users' turns.
     fn task(&self) -> Result<TaskRequest, Refusal> {
-        Ok(
-            unknown_fields::read::<TurnRequest>(self.task.as_ref().map_or("{}", Json::as_str))?
-                .task(),
-        )
+        let json = self.task.as_ref().map_or("{}", Json::as_str);
+        Ok(unknown_fields::read::<TurnRequest>(json)?.task())
     }
 
-    /// Whether a node of an earlier release can read the settings.
+    /// Returns whether a node of an earlier release can read the settings.
     #[must_use]
     pub fn has_only_released_fields(&self) -> bool {
-        let has_shares =
+        let has_quotas =
             self.stored_bytes_max.or(self.open_turns_max).is_some() || self.requests_max.is_some();
-        let has_tags = self
+        let has_tags_or_budget = self
             .task()
             .is_ok_and(|task| task.tags.is_some() || task.budget.is_some());
-        let is_released = |provider: &IdentityProvider| {
+        let is_backward_compatible = |provider: &IdentityProvider| {
             provider.audience_claim.is_none() && provider.tags.is_none()
         };
-        !has_shares && !has_tags && self.jwks.as_ref().is_none_or(is_released)
+        !has_quotas && !has_tags_or_budget && self.jwks.as_ref().is_none_or(is_backward_compatible)
     }
 
     #[must_use]
@@ -227,18 +241,19 @@ impl EndUserSettings {
     }
 }
 
-/// Who vouches for an end user. The user's token stops working when its issuer is removed.
+/// The issuer of an end user's token. The token stops working when its issuer is removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Issuer {
     AppKey(AppKeyId),
     /// A key of the app's agent for end users.
     AgentKey(CredentialId),
-    /// An identity provider, by its `iss`.
+    /// An identity provider, identified by its `iss` claim.
     Provider(String),
 }
 
-/// What a verified token says about its bearer. A stream ticket keeps the identity in place of the token.
+/// The identity in a verified token. A stream ticket stores this identity instead of the token
+/// itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub app: AppId,
@@ -248,7 +263,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The id under which the limits of a credential count.
+    /// Returns the id under which per-credential limits are counted for this user.
     #[must_use]
     pub fn credential(&self) -> CredentialId {
         CredentialId::from_bytes(id_of(&[self.app.as_bytes(), self.sub.as_bytes()]))
@@ -261,10 +276,10 @@ pub struct EndUser {
     pub settings: Arc<EndUserSettings>,
     /// The agent that the end user acts through.
     pub agent: Arc<Agent>,
-    /// Narrows the app's targets.
+    /// The targets that the user's token allows. They further restrict the app's targets.
     pub targets: Option<Vec<String>>,
     pub claims: Option<Json>,
-    /// Those of the user's token.
+    /// The tags from the user's token.
     pub tags: Tags,
 }
 
@@ -277,8 +292,11 @@ impl EndUser {
         }
     }
 
-    /// An end user owns no child task, since a child inherits its external client from a task that may be another agent's.
-    /// A task outside their conversations and targets is the backend's own business about them.
+    /// Returns whether the user may access this task.
+    ///
+    /// The user never owns a child task, because a child inherits its end user from a parent that
+    /// may belong to another agent. Nor does the user own a task that is neither a turn nor for one
+    /// of their targets, because the backend runs such a task for its own purposes.
     #[must_use]
     pub fn owns(&self, task: &Task) -> bool {
         task.client == self.agent.id
@@ -289,12 +307,12 @@ impl EndUser {
 
     #[must_use]
     pub fn lists_target_of(&self, task: &Task) -> bool {
-        let is_named = task
+        let has_named_provider = task
             .queue
             .as_ref()
             .is_none_or(|record| record.terms.policy.is_named);
         self.lists(None, &task.capability)
-            || is_named && self.lists(Some(task.provider), &task.capability)
+            || has_named_provider && self.lists(Some(task.provider), &task.capability)
     }
 
     fn lists(&self, provider: Option<AgentId>, capability: &str) -> bool {
@@ -306,7 +324,8 @@ impl EndUser {
         })
     }
 
-    /// The request for a turn's task: the app's terms, and the user's target if they name one.
+    /// Builds the request for a turn's task from the app's settings and the target that the user
+    /// chose, if any.
     pub fn task(&self, turn: &TurnRequest) -> Result<TaskRequest, Refusal> {
         if let Some(field) = turn.first_term() {
             return Err(Refusal::field(
@@ -321,24 +340,27 @@ impl EndUser {
             provider_agent_id,
             ..
         } = turn.task();
-        let terms = self.settings.task()?;
+        let app_defaults = self.settings.task()?;
 
-        // If the target is an agent, the capability is a term like any other.
-        let is_fixed = provider_agent_id.is_some() && !terms.capability.is_empty();
+        // If the user's target is an agent, a capability in the app's settings overrides the user's
+        // choice.
+        let is_capability_fixed =
+            provider_agent_id.is_some() && !app_defaults.capability.is_empty();
         Ok(TaskRequest {
-            capability: if is_fixed {
-                terms.capability
+            capability: if is_capability_fixed {
+                app_defaults.capability
             } else {
                 capability
             },
             provider_agent_id,
             external_client: Some(self.identity.sub.clone()),
-            tags: Some(terms.tags.unwrap_or_default().with(&self.tags)),
-            ..terms
+            tags: Some(app_defaults.tags.unwrap_or_default().with(&self.tags)),
+            ..app_defaults
         })
     }
 
-    /// What a turn gets that this user causes without sending one.
+    /// Returns the tags, claims and budget for a turn that this user causes indirectly, for example
+    /// with a steering message.
     pub fn terms(&self) -> Result<SenderTerms, Refusal> {
         let request = self.settings.task()?;
         let budget = Budget::requested(&request)?;
@@ -349,7 +371,8 @@ impl EndUser {
         })
     }
 
-    /// Checks the capability that the user names beside an agent's id. With any other name they could avoid the owner's rules.
+    /// Checks the capability that the user specifies together with an agent's id. If any name were
+    /// allowed, the user could evade the owner's rules, which match tasks by capability.
     pub fn check_capability(&self, capability: &str, offered: &[String]) -> Result<(), Refusal> {
         let is_default = offered.is_empty() && capability == DEFAULT_CAPABILITY;
         let is_named_by_app = offered.is_empty() && has(&self.settings.targets, capability);
@@ -368,24 +391,26 @@ impl EndUser {
         ))
     }
 
-    /// The target of a first turn that names none: the app's usual one, or the only one that this user has.
+    /// Returns the capability and provider for a first turn that names no target. That is the app's
+    /// default target, or else the only target that this user may use.
     #[must_use]
     pub fn default_target(&self) -> Option<(String, Option<AgentId>)> {
-        let usual = self.settings.task().ok()?;
-        if !usual.capability.is_empty() || usual.provider_agent_id.is_some() {
-            return Some((usual.capability, usual.provider_agent_id));
+        let app_defaults = self.settings.task().ok()?;
+        if !app_defaults.capability.is_empty() || app_defaults.provider_agent_id.is_some() {
+            return Some((app_defaults.capability, app_defaults.provider_agent_id));
         }
 
-        let only = self
+        let only_target = self
             .target_lists()
-            .find(|targets| matches!(targets, [only] if only != ANY_CAPABILITY))?
+            .find(|targets| matches!(targets, [only_target] if only_target != ANY_CAPABILITY))?
             .first()?;
-        Some(only.parse().map_or_else(
-            |_| (only.clone(), None),
-            |agent| (String::new(), Some(agent)),
-        ))
+        Some(match only_target.parse() {
+            Ok(agent_id) => (String::new(), Some(agent_id)),
+            Err(_) => (only_target.clone(), None),
+        })
     }
 
+    /// Iterates over the allowlists of the token and of the app. A target must be in all of them.
     fn target_lists(&self) -> impl Iterator<Item = &[String]> {
         self.targets
             .iter()
@@ -411,7 +436,7 @@ impl EndUser {
     }
 }
 
-/// A task as end users get it, without what the backend has set for the worker.
+/// Prepares a task for an end user, by removing everything that the backend set for the worker.
 #[must_use]
 pub fn without_backend_fields(mut task: Task) -> Task {
     if let Some(record) = &mut task.queue {
@@ -425,7 +450,11 @@ pub fn without_backend_fields(mut task: Task) -> Task {
             input.message = None;
         }
 
-        let options = input.options.filter(|_| task.has_end_users_options());
+        let options = if task.has_end_users_options() {
+            input.options
+        } else {
+            None
+        };
         Json::of(&TurnInput {
             options,
             context: input.context.map(|context| what_was_said(&context)),
@@ -445,20 +474,25 @@ pub fn without_backend_fields(mut task: Task) -> Task {
     }
 }
 
-/// Gives an end user's turn what the backend has set in the turn that it replaces, since the page never had that.
-/// Returns whether the options are now the backend's.
+/// Copies the backend's system messages and options from a replaced turn to the end user's new
+/// turn. The user's page never received them, so it cannot send them again. Returns whether the
+/// backend's options were copied.
 pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
     let earlier = TurnInput::of_task(replaced);
     keep_system_messages(input, &earlier);
     let may_replace =
         replaced.has_end_users_options() || is_forwarded && replaced.has_forwarded_options();
-    let options = earlier.options.filter(|_| !may_replace);
-    let has_options = options.is_some();
-    input.options = options.or(input.options.take());
-    has_options
+
+    match earlier.options {
+        Some(options) if !may_replace => {
+            input.options = Some(options);
+            true
+        }
+        _ => false,
+    }
 }
 
-/// Carries the system messages of a replaced turn over, unless the new turn has its own.
+/// Copies the system messages of a replaced turn, unless the new turn has its own.
 fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
     let messages_of = |context: &Option<Json>| -> Vec<Json> {
         context
@@ -487,24 +521,25 @@ fn has_role(message: &Json, roles: [&str; 2]) -> bool {
         .is_ok_and(|Message { role }| roles.contains(&role.as_str()))
 }
 
-/// The messages of a context that a page would show.
+/// Returns only the user's and the assistant's messages from a list of imported messages.
 fn what_was_said(context: &Json) -> Json {
     let mut messages: Vec<Json> = context.parse().unwrap_or_default();
     messages.retain(|message| has_role(message, ["user", "assistant"]));
     Json::of(&messages)
 }
 
-/// An ending as end users get it.
+/// Prepares a task's outcome for an end user, by redacting its error.
 #[must_use]
-pub fn general_ending(ending: Ending) -> Ending {
-    let (_, error) = ending.documents();
+pub fn general_ending(outcome: Ending) -> Ending {
+    let (_, error) = outcome.documents();
     Ending {
-        document: error.map(general_error).unwrap_or(ending.document),
-        ..ending
+        document: error.map(general_error).unwrap_or(outcome.document),
+        ..outcome
     }
 }
 
-/// An error as end users get it: only its type stays, since a worker may have put anything into the other fields.
+/// Prepares an error for an end user. Only the type and an explicit `user_message` are kept,
+/// because a worker may have put anything into the other fields.
 #[must_use]
 pub fn general_error(error: &Json) -> Json {
     #[derive(Deserialize)]
@@ -525,7 +560,8 @@ pub fn general_error(error: &Json) -> Json {
     )
 }
 
-/// An error without anything that a worker has written, except its type.
+/// Returns an error with the same type and a generic message, so that it contains no other text
+/// from a worker.
 #[must_use]
 pub fn bare_error(error: &Json) -> Json {
     let kind = error_type(error).unwrap_or("failed".into());

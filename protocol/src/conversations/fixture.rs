@@ -31,7 +31,7 @@ pub fn value(source: impl Serialize) -> Value {
     parsed(source)
 }
 
-/// The code of a refusal, and the field that it names.
+/// Returns the code of an error, and the field that it names.
 #[track_caller]
 pub fn refusal<T>(result: Result<T, Refusal>) -> (ErrorCode, String) {
     let refusal = result.err().expect("a refusal");
@@ -46,7 +46,7 @@ pub const fn id(number: u8) -> TaskId {
     TaskId::from_bytes([number; 16])
 }
 
-/// A queued task whose input is the message `hi`.
+/// Builds a queued task whose input is the message `hi`.
 pub fn task(number: u8) -> Task {
     let task = TaskBuilder::new(id(number), CLIENT)
         .owned_by(Some(UserId::from_bytes([2; 16])))
@@ -83,7 +83,7 @@ pub fn new_turn(task: Task, if_busy: IfBusy) -> NewTurn {
     }
 }
 
-/// Appends a turn behind the head.
+/// Appends a turn after the conversation's current last turn.
 pub fn append(conversation: &mut Conversation, task: Task) -> Job {
     conversation
         .append(&new_turn(task, IfBusy::Queue), conversation.head)

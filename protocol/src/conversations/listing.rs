@@ -1,4 +1,5 @@
-//! Searches an owner's conversations by title, and tells whether a list of them has changed.
+//! Searches an owner's conversations by title, and detects whether a list of conversations has
+//! changed.
 
 use sha2::{Digest, Sha256};
 
@@ -6,14 +7,14 @@ use super::conversation::Conversation;
 use super::request::TITLE_CHARS_MAX;
 use crate::base::text::hex;
 
-/// Finds the titles that have all its words, in any case and order.
+/// A search for the titles that contain all of the given words, in any order and ignoring case.
 #[derive(Clone, Debug)]
 pub struct TitleSearch {
     words: Vec<String>,
 }
 
 impl TitleSearch {
-    /// `None` for a text without words, which finds all.
+    /// Returns `None` for a text without words, which would match every title.
     #[must_use]
     pub fn new(text: &str) -> Option<Self> {
         let words: Vec<_> = text
@@ -31,13 +32,14 @@ impl TitleSearch {
     }
 }
 
-/// Upper case, since the lower case of a Greek sigma depends on its place in the word, and `ß` has
-/// no other.
+/// Uses upper case, because the lower case of a Greek sigma depends on its position in the word,
+/// and `ß` matches `ss` only in upper case.
 fn without_case(text: &str) -> String {
     text.to_uppercase()
 }
 
-/// Changes when a listed conversation gets a turn or is patched, and when one is added or deleted.
+/// Returns a hash of the list. It changes when a listed conversation gets a turn or is patched, and
+/// when a conversation is added or deleted.
 #[must_use]
 pub fn revision(listed: &[Conversation], total: u64) -> String {
     let mut hash = Sha256::new().chain_update(total.to_le_bytes());

@@ -1,13 +1,14 @@
-//! Conversations. A *turn* is an ordinary task with a place in one; turns form a tree, and run one
-//! at a time.
+//! Conversations, which are named chats. Each message creates an ordinary task, called a *turn*.
+//! Turns run one at a time. They form a tree, because editing a message starts a new branch.
 //!
 //! # Layout
-//! * [`conversation`]: the record, and where a new turn goes
-//! * [`request`]: what clients send; [`view`]: what they get
-//! * [`state`]: what a turn keeps for later ones; [`window`]: which part of a history is read
-//! * [`attachments`]: a turn's files; [`listing`]: searching conversations
-//! * [`steering`]: the turn that untaken messages become
-//! * [`end_user`]: who may converse with a token
+//! * [`conversation`] defines the record, and decides where a new turn goes.
+//! * [`request`] defines what clients send, and [`view`] defines what they receive.
+//! * [`state`] stores the data that a turn saves for later turns.
+//! * [`window`] selects the part of a history to read.
+//! * [`attachments`] finds a turn's files, and [`listing`] searches conversations.
+//! * [`steering`] creates a new turn from messages that a running turn did not read.
+//! * [`end_user`] decides what end users may do and see, and [`end_user_quota`] limits what they may store.
 
 pub mod attachments;
 pub mod conversation;

@@ -1,4 +1,7 @@
-//! Requests that add a turn or change a conversation.
+//! The requests that add a turn to a conversation, or change the conversation.
+//!
+//! A *turn* is the task that answers one message. Its input consists of the *message*, the
+//! *options* for the worker, and a *context* of imported earlier messages.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +19,8 @@ use crate::tasks::record::tags::Tags;
 use crate::tasks::record::terms::Priority;
 use crate::tasks::record::{Task, TaskRequest};
 
-/// Parts of one message, and messages of a context. Each takes far more memory than its JSON.
+/// The maximum number of parts in a message, and of messages in a context. Once parsed, each takes
+/// far more memory than its JSON.
 const ITEMS_MAX: usize = 10_000;
 const MESSAGE_ID_CHARS_MAX: usize = 256;
 
@@ -31,12 +35,13 @@ pub enum IfBusy {
     Interrupt,
     /// It is refused.
     Reject,
-    /// It runs after the others, and supersedes none. Only an instruction does this.
+    /// It runs after the others, and never cancels one. Only an instruction uses this policy.
     #[serde(skip)]
     Wait,
 }
 
-/// Declares the request with the fields that it passes on to [`TaskRequest`], which documents them.
+/// Declares `TurnRequest`. The listed fields are passed on to [`TaskRequest`], which documents
+/// them.
 macro_rules! turn_request {
     ($($(#[$attribute:meta])* $term:ident: $kind:ident,)*) => {
         /// Adds a turn to a conversation.
@@ -64,15 +69,15 @@ macro_rules! turn_request {
             pub provider_agent_id: Option<AgentId>,
             /// The same as the query parameter.
             pub external_client: Option<String>,
-            /// The turn that a door's client regenerates or edits.
+            /// The turn that a protocol endpoint's client regenerates or edits.
             #[serde(skip)]
             #[schema(ignore)]
             pub replaced: Option<TaskId>,
-            /// Whether a backend has forwarded it from an end user's page.
+            /// Whether a backend forwarded this request from an end user's page.
             #[serde(skip)]
             #[schema(ignore)]
             pub is_forwarded: bool,
-            /// Read only to be refused.
+            /// This field is parsed only so that it can be rejected with a helpful error.
             #[schema(ignore)]
             input: Option<Json>,
             $(
@@ -83,7 +88,7 @@ macro_rules! turn_request {
         }
 
         impl TurnRequest {
-            /// The request for the turn's task, without its input.
+            /// Builds the request for the turn's task, without its input.
             #[must_use]
             pub fn task(&self) -> TaskRequest {
                 TaskRequest {
@@ -98,7 +103,8 @@ macro_rules! turn_request {
                 }
             }
 
-            /// The first of the task's terms that the request sets. The target is no term.
+            /// Returns the name of the first task option that the request sets. The capability and
+            /// the provider do not count as options.
             #[must_use]
             pub fn first_term(&self) -> Option<&'static str> {
                 [$(self.$term.as_ref().map(|_| stringify!($term)),)*].into_iter().flatten().next()
@@ -115,10 +121,10 @@ turn_request! {
     user_budget_max: Amounts,
     max_price: Amount,
     price: Amount,
-    /// Always refused, because an agreement cannot pay for the turns that follow from this one.
+    /// Always rejected, because an agreement cannot pay for the turns that follow from this one.
     #[schema(ignore)]
     agreement_id: AgreementId,
-    /// Always refused, for the same reason.
+    /// Always rejected, for the same reason.
     #[schema(ignore)]
     up_to: Amount,
     #[schema(value_type = Option<String>)]
@@ -158,7 +164,7 @@ pub struct Stop {
 pub(super) struct Message<P> {
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<String>,
-    /// Only in a context.
+    /// The author's role. It is set only on the messages of a context.
     #[serde(skip_serializing_if = "Option::is_none")]
     role: Option<String>,
     pub parts: Vec<P>,
@@ -177,15 +183,15 @@ impl Message<Part> {
     }
 
     fn read(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
-        let below_path = |refusal: Refusal| refusal.below(path);
+        let prefix_field = |refusal: Refusal| refusal.below(path);
         let Message::<Json> {
             id,
             role,
             parts,
             extra,
-        } = read_object(json.as_str()).map_err(below_path)?;
+        } = read_object(json.as_str()).map_err(prefix_field)?;
         if parts.len() > ITEMS_MAX {
-            return Err(below_path(invalid(
+            return Err(prefix_field(invalid(
                 "parts",
                 format!("must have at most {ITEMS_MAX} items"),
             )));
@@ -195,14 +201,14 @@ impl Message<Part> {
             .as_ref()
             .is_some_and(|id| id.chars().count() > MESSAGE_ID_CHARS_MAX)
         {
-            return Err(below_path(invalid(
+            return Err(prefix_field(invalid(
                 "id",
                 format!("must have at most {MESSAGE_ID_CHARS_MAX} characters"),
             )));
         }
 
-        let read = |(place, part): (usize, &Json)| {
-            let path = format!("{path}.parts[{place}]");
+        let parse_part = |(index, part): (usize, &Json)| {
+            let path = format!("{path}.parts[{index}]");
             let part = Part::read(part, &path, kinds)?;
             if part.kind == PartKind::Text && part.text.is_none() {
                 return Err(Refusal::invalid("is missing").named(format!("{path}.text")));
@@ -217,12 +223,14 @@ impl Message<Part> {
             parts: parts
                 .iter()
                 .enumerate()
-                .map(read)
+                .map(parse_part)
                 .collect::<Result<_, _>>()?,
         })
     }
 
-    /// What an end user's context keeps of a message. Anything but text could forge a tool's result or an approval.
+    /// Reduces a context message from an end user to its text. Any other part could forge a tool's
+    /// result or an approval. Returns `None` if nothing remains, or if the role is not `user` or
+    /// `assistant`.
     fn text_alone(self) -> Option<Self> {
         let role = self
             .role
@@ -258,9 +266,9 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
         )
     })?;
 
-    let mut kept = Vec::new();
-    for (place, message) in sent.iter().enumerate() {
-        let path = format!("context[{place}]");
+    let mut messages = Vec::new();
+    for (index, message) in sent.iter().enumerate() {
+        let path = format!("context[{index}]");
         let message = Message::read(message, &path, PartKind::ALL)?;
         if message.role.is_none() {
             return Err(Refusal::invalid("is missing").named(format!("{path}.role")));
@@ -271,10 +279,10 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
         } else {
             message.text_alone()
         };
-        kept.extend(message.as_ref().map(Json::of));
+        messages.extend(message.as_ref().map(Json::of));
     }
 
-    Ok((!sent.is_empty()).then(|| Json::of(&kept)))
+    Ok((!sent.is_empty()).then(|| Json::of(&messages)))
 }
 
 impl TurnRequest {
@@ -288,7 +296,8 @@ impl TurnRequest {
         }
     }
 
-    /// Checks the turn's own fields. Returns its input and its message's id. An end user's context is not trusted.
+    /// Validates the turn's own fields, and returns its input and its message's id. `is_trusted` is
+    /// false for a request from an end user.
     pub fn read(
         &self,
         is_trusted: bool,
@@ -381,7 +390,7 @@ impl TurnRequest {
         Ok(self.instruction.as_ref())
     }
 
-    /// What the turn does if another is open.
+    /// Returns the policy that applies if another turn is still open.
     #[must_use]
     pub fn when_busy(&self) -> IfBusy {
         match self.if_busy.unwrap_or_default() {
@@ -411,7 +420,8 @@ impl TurnInput {
         Self::of_message(&Message::of(vec![Part::of_text(text)]))
     }
 
-    /// Whether the message only repeats the context's last one, which need not be the user's. The OpenAI door marks those.
+    /// Returns whether the message merely repeats the last message of the context, which may not be
+    /// from the user. The OpenAI endpoint marks such messages.
     pub(super) fn repeats_context(&self) -> bool {
         let message = self
             .message
@@ -421,7 +431,8 @@ impl TurnInput {
         extra.is_some_and(|extra| extra["openai"]["in_context"] == true)
     }
 
-    /// `text` repeats a part of the message, and so does not count.
+    /// Checks the size of the input. `text` is not counted, because it duplicates a part of the
+    /// message.
     pub fn check_size(&self, field: &'static str, limits: &Limits) -> Result<(), Refusal> {
         let sent = Self {
             text: String::new(),
@@ -436,7 +447,7 @@ impl TurnInput {
         )
     }
 
-    /// A turn's input, or that of another task as a message.
+    /// Returns a turn's input. For any other task, converts the input to a message.
     #[must_use]
     pub fn of_task(task: &Task) -> Self {
         #[derive(Deserialize)]
@@ -453,35 +464,37 @@ impl TurnInput {
         }
 
         let files = listed_files(&task.input);
-        let (first, options, files) = match read_object(task.input.as_str()) {
+        let (first_part, options, files) = match read_object(task.input.as_str()) {
             Ok(PlainMessage {
                 text,
                 options,
-                files: listed,
-            }) if listed.len() == files.len() && (text.is_some() || !files.is_empty()) => {
+                files: raw_files,
+            }) if raw_files.len() == files.len() && (text.is_some() || !files.is_empty()) => {
                 (text.map(Part::of_text), options, files)
             }
-            // The document itself has the content or the address of any other file.
+            // The input becomes one data part. That part already contains the content or URL of
+            // every other file, so only stored files are added.
             _ => {
-                let stored = files
+                let stored_files = files
                     .into_iter()
                     .filter(|file| Reference::in_part(file).is_some());
                 (
                     Part::of_document("input", &task.input),
                     None,
-                    stored.collect(),
+                    stored_files.collect(),
                 )
             }
         };
 
         Self {
             options,
-            ..Self::of_message(&Message::of(first.into_iter().chain(files).collect()))
+            ..Self::of_message(&Message::of(first_part.into_iter().chain(files).collect()))
         }
     }
 }
 
-/// The `file` parts in the field `files` of a task's input, as the libraries attach them.
+/// Returns the `file` parts in the `files` field of a task's input, which is where the libraries
+/// attach files.
 fn listed_files(input: &Json) -> Vec<Part> {
     #[derive(Deserialize)]
     struct WithFiles {
@@ -490,13 +503,15 @@ fn listed_files(input: &Json) -> Vec<Part> {
     let listed = read_object(input.as_str())
         .map(|WithFiles { files }| files)
         .unwrap_or_default();
-    let read = |json: &Json| {
+    let parse_file = |json: &Json| {
         let part = Part::read(json, "files", &[PartKind::File]).ok()?;
+        // Skip a reference that was disguised with JSON escapes, because the permission check has
+        // not seen it.
         let is_checked = Reference::in_part(&part)
             .is_none_or(|reference| files_in(json).contains(&reference.file));
         is_checked.then_some(part)
     };
-    listed.iter().filter_map(read).collect()
+    listed.iter().filter_map(parse_file).collect()
 }
 
 /// Changes a conversation. Omitted fields are unchanged.

@@ -1,4 +1,5 @@
-//! What one end user may keep in the store, so that none of them uses up their app's quotas.
+//! The quotas of one end user, for stored bytes and open conversation turns. They keep a single
+//! user from exhausting the quotas of the app's owner.
 
 use super::end_user::EndUserSettings;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -6,16 +7,17 @@ use crate::limits::{self, Limit};
 
 const STORED_BYTES: u64 = 1 << 30;
 const OPEN_TURNS: u64 = 1_000;
-/// By default it takes at least so many end users to fill a quota of their app's owner.
+/// By default, it takes at least this many end users to fill a quota of the app's owner.
 const USERS_PER_QUOTA: u64 = 8;
-/// A count misses what workers and other nodes add after it.
+/// How long a count stays valid. It must expire, because it misses what workers and other nodes add
+/// afterwards.
 const COUNT_KEPT_MS: u64 = 600_000;
-/// What a turn's answer is taken to add, until it is counted.
+/// The assumed size of a turn's answer, until the next count.
 const ANSWER_BYTES: u64 = 64 * 1024;
-/// A count that takes no longer than this may be repeated at once.
+/// If counting takes no longer than this, it may be repeated without a pause.
 const QUICK_COUNT_MS: u64 = 50;
 
-/// What an end user has, or is about to add.
+/// An end user's current usage, or an amount that is about to be added.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EndUserUsage {
     pub bytes: u64,
@@ -29,13 +31,18 @@ pub struct EndUserShare {
 }
 
 impl EndUserShare {
-    /// The other arguments are the quotas of the app's owner.
+    /// Calculates the quotas. `owner_stored_bytes` and `owner_open_tasks` are the quotas of the
+    /// app's owner.
     #[must_use]
-    pub fn new(settings: &EndUserSettings, stored_bytes: Option<u64>, open_tasks: u64) -> Self {
-        let bytes = stored_bytes.map_or(STORED_BYTES, |quota| {
+    pub fn new(
+        settings: &EndUserSettings,
+        owner_stored_bytes: Option<u64>,
+        owner_open_tasks: u64,
+    ) -> Self {
+        let bytes = owner_stored_bytes.map_or(STORED_BYTES, |quota| {
             STORED_BYTES.min(quota / USERS_PER_QUOTA)
         });
-        let open_turns = (open_tasks / USERS_PER_QUOTA).clamp(1, OPEN_TURNS);
+        let open_turns = (owner_open_tasks / USERS_PER_QUOTA).clamp(1, OPEN_TURNS);
         Self {
             bytes: Limit {
                 setting: "end_users.stored_bytes_max",
@@ -49,23 +56,28 @@ impl EndUserShare {
     }
 }
 
-/// One node's estimate of an end user's usage.
+/// One node's estimate of an end user's usage, which avoids counting in the store on every request.
 #[derive(Debug, Default)]
 pub struct ShareEstimate {
-    /// One query counts both amounts, so the times of this estimate apply to both.
+    /// One query counts both amounts, so the timing fields of this estimate apply to both.
     bytes: limits::Estimate,
     open_turns: limits::Estimate,
 }
 
 impl ShareEstimate {
-    /// Whether to count before `more` is added.
+    /// Returns whether the usage must be counted in the store before `addition` is added.
     #[must_use]
-    pub const fn needs_count(&self, share: &EndUserShare, more: EndUserUsage, now_ms: u64) -> bool {
-        let bytes = more.bytes + self.open_turns.added() * ANSWER_BYTES;
-        let is_near = self.bytes.is_near(bytes, share.bytes.value)
+    pub const fn needs_count(
+        &self,
+        quota: &EndUserShare,
+        addition: EndUserUsage,
+        now_ms: u64,
+    ) -> bool {
+        let bytes = addition.bytes + self.open_turns.added() * ANSWER_BYTES;
+        let is_near = self.bytes.is_near(bytes, quota.bytes.value)
             || self
                 .open_turns
-                .is_near(more.open_turns, share.open_turns.value);
+                .is_near(addition.open_turns, quota.open_turns.value);
         self.bytes.needs_count(is_near, now_ms)
     }
 
@@ -77,21 +89,21 @@ impl ShareEstimate {
         self.bytes.expires_at_ms = self.bytes.paused_until_ms + COUNT_KEPT_MS;
     }
 
-    /// Notes `more`, or refuses it if it does not fit.
-    pub fn add(&mut self, share: &EndUserShare, more: EndUserUsage) -> Result<(), Refusal> {
-        if !self.bytes.fits(more.bytes, share.bytes.value) {
+    /// Adds to the estimate. Fails if the addition would exceed a quota.
+    pub fn add(&mut self, quota: &EndUserShare, addition: EndUserUsage) -> Result<(), Refusal> {
+        if !self.bytes.fits(addition.bytes, quota.bytes.value) {
             let message = "this request would exceed the end user's storage limit. Delete a conversation to free space";
-            return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&share.bytes));
+            return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&quota.bytes));
         }
 
-        if more.open_turns > 0 && !self.open_turns.fits(1, share.open_turns.value) {
+        if addition.open_turns > 0 && !self.open_turns.fits(1, quota.open_turns.value) {
             let message =
                 "this end user has too many open turns. Stop some turns, or wait for them to end";
-            return Err(Refusal::saying(ErrorCode::LimitReached, message).at(&share.open_turns));
+            return Err(Refusal::saying(ErrorCode::LimitReached, message).at(&quota.open_turns));
         }
 
-        self.bytes.add(more.bytes);
-        self.open_turns.add(more.open_turns);
+        self.bytes.add(addition.bytes);
+        self.open_turns.add(addition.open_turns);
         Ok(())
     }
 }

@@ -1,14 +1,16 @@
-//! What a turn keeps for later turns.
+//! The state that a conversation turn (the task that answers one message) saves for later turns.
 //!
-//! A state often holds all messages so far, so storing each whole would cost the square of a
-//! conversation's length. It is stored as its difference from an earlier state, its *base*. The
-//! states on a path are numbered from the last whole one. Most build on the one before; every 32nd
-//! builds on the 32nd before it, and every 1,024th on the 1,024th. So a read takes few rows, and a
-//! byte is stored at most three times.
+//! A state often contains all messages so far, so storing each state in full would need space
+//! quadratic in the conversation's length. Instead, a state is stored as its difference from an
+//! earlier state, called its *base*.
 //!
-//! A state is written outside the batch, before its turn completes. Readers use only the rows of
-//! completed turns, and a batch that claims a turn again deletes that turn's rows. A state is
-//! therefore visible only if the attempt that wrote it completed the turn.
+//! The states along a branch are numbered from the last full state. Most use the previous state as
+//! their base. Every 32nd state uses the state 32 before it, and every 1,024th uses the state 1,024
+//! before it. A read therefore needs few rows, and each byte is stored at most three times.
+//!
+//! A state is written in its own transaction, before its turn completes. Readers use only the rows
+//! of completed turns, and claiming a turn again deletes that turn's rows. A state is therefore
+//! visible only if the attempt that wrote it completed the turn.
 
 mod delta;
 #[cfg(test)]
@@ -20,12 +22,13 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 
-/// How many states one turn may keep, each under its own name.
+/// How many states one turn may save, each under its own name.
 pub const NAMES_MAX: u64 = 16;
 const NAME_BYTES_MAX: usize = 128;
 const STRIDES: [u32; 2] = [1_024, 32];
 
-/// Who keeps or reads a state. An owner's agents share their states, and nobody else gets them.
+/// The agent that saves or reads a state. States are shared among the agents of one owner, and are
+/// hidden from all others.
 #[derive(Clone, Copy, Debug)]
 pub struct Keeper {
     pub agent: AgentId,
@@ -36,10 +39,10 @@ pub struct Keeper {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredState {
     pub task: TaskId,
-    /// 0 for a state without a base.
+    /// The state's number since the last full state, or 0 if this state has no base.
     pub number: u32,
     pub base: Option<TaskId>,
-    /// Empty if the row is damaged.
+    /// The difference from the base. It is empty if the row is corrupt.
     pub delta: Vec<u8>,
 }
 
@@ -75,7 +78,8 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     ))
 }
 
-/// The last state of a chain, in which each is the base of the next. `None` if a row is damaged or missing.
+/// Rebuilds the last state of a chain, in which each state is the base of the next. Returns `None`
+/// if a row is corrupt or missing.
 #[must_use]
 pub fn restore(chain: &[StoredState]) -> Option<Vec<u8>> {
     let mut state = Vec::new();
@@ -90,7 +94,7 @@ pub fn restore(chain: &[StoredState]) -> Option<Vec<u8>> {
     Some(state)
 }
 
-/// How a turn stores its state, given the chain of the state before it.
+/// Encodes a turn's state for storage. `chain` is the chain that rebuilds the previous state.
 #[must_use]
 pub fn store(chain: &[StoredState], task: TaskId, state: &[u8]) -> StoredState {
     on_base(chain, task, state).unwrap_or_else(|| StoredState {
@@ -101,16 +105,19 @@ pub fn store(chain: &[StoredState], task: TaskId, state: &[u8]) -> StoredState {
     })
 }
 
-/// `None` where a base saves nothing, or where a read would take more than twice the state's bytes.
+/// Encodes a state as a difference from a base. Returns `None` if that saves nothing, or if
+/// rebuilding the state would read more than twice its size.
 fn on_base(chain: &[StoredState], task: TaskId, state: &[u8]) -> Option<StoredState> {
     let number = chain.last()?.number + 1;
     let stride = STRIDES
         .into_iter()
         .find(|stride| number % stride == 0)
         .unwrap_or(1);
-    let chain = &chain[..=chain
+    let base_index = chain
         .iter()
-        .position(|stored| stored.number == number - stride)?];
+        .position(|stored| stored.number == number - stride)?;
+    let chain = &chain[..=base_index];
+
     let delta = delta::between(&restore(chain)?, state);
     let earlier_bytes: usize = chain.iter().map(|stored| stored.delta.len()).sum();
     let is_worthwhile = delta.len() < state.len() && earlier_bytes + delta.len() <= 2 * state.len();

@@ -1,5 +1,8 @@
-//! Steering messages that a turn's worker did not take. None is lost: they become one new turn, or
-//! stay in the history of a turn that was cancelled.
+//! Handles unread steering messages. A steering message is an extra instruction that the client
+//! sends to a running turn (the task that answers one chat message).
+//!
+//! If the turn ends before its worker has read them, the messages are not lost. They become one new
+//! turn, or they stay in the history if the turn was cancelled.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -21,39 +24,41 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::payment::{Escrow, Payment};
 use crate::tasks::record::{NOBODY, Note, Task, TaskStatus};
 
-/// Whether a note is from the side of the task's client, and has answered no question.
+/// Returns whether a message is a steering message, which means that it came from the client's side
+/// and did not answer a question.
 #[must_use]
-pub fn is_steering(task: &Task, note: &Note) -> bool {
+pub fn is_steering(task: &Task, message: &Note) -> bool {
     let is_answer = task
         .queue
         .as_ref()
-        .is_some_and(|record| record.waits.answering_messages.contains(&note.id));
-    let is_of_client = note
+        .is_some_and(|record| record.waits.answering_messages.contains(&message.id));
+    let is_from_client = message
         .from_agent_id
-        .map_or(note.from_user_id == task.client_owner, |agent| {
+        .map_or(message.from_user_id == task.client_owner, |agent| {
             agent == task.client
         });
-    is_of_client && !is_answer
+    is_from_client && !is_answer
 }
 
-/// Whether no turn follows for the messages that this task has not taken.
+/// Returns whether this task's unread messages stay in its history instead of becoming a new turn.
 #[must_use]
 pub fn keeps_untaken(task: &Task) -> bool {
     task.status == TaskStatus::Cancelled && task.turn_of().is_some()
 }
 
-/// Ends a fold with the steering messages among `notes` that none of its parts names.
-pub fn add_untaken(fold: &mut Fold, task: &Task, notes: &[Note]) {
-    let taken = taken_in(fold.parts());
-    let untaken = notes
+/// Appends the unread steering messages to a task's assembled output. A message was read if the
+/// output has a `message` part with its id.
+pub fn add_untaken(output: &mut Fold, task: &Task, messages: &[Note]) {
+    let read_ids = taken_in(output.parts());
+    let unread = messages
         .iter()
-        .filter(|note| is_steering(task, note) && !taken.contains(&note.id));
-    let part = |note: &Note| {
+        .filter(|message| is_steering(task, message) && !read_ids.contains(&message.id));
+    let to_part = |message: &Note| {
         Part::new(PartKind::Message)
-            .with("id", &note.id)
-            .with_text(&note.content)
+            .with("id", &message.id)
+            .with_text(&message.content)
     };
-    fold.end_with(untaken.map(part).collect());
+    output.end_with(unread.map(to_part).collect());
 }
 
 fn taken_in(parts: &[Part]) -> HashSet<MessageId> {
@@ -63,20 +68,21 @@ fn taken_in(parts: &[Part]) -> HashSet<MessageId> {
         .collect()
 }
 
-/// What the store has of a steered turn that is ending.
+/// The stored data of a turn that received steering messages and is now ending.
 #[derive(Debug)]
 pub struct SteeredTurn {
-    /// The turn's task as it was before its end, with its input.
+    /// The turn's task as it was before it ended, including its input.
     pub task: Task,
     pub notes: Vec<Note>,
     pub parts: Vec<Part>,
-    /// What the turn's client could put in escrow.
+    /// The client's available balance.
     pub balance: Amount,
 }
 
 impl SteeredTurn {
-    /// The turn for the messages of `ended` that no `message` part names. It is returned with their
-    /// ids. `funds` pays its price.
+    /// Builds a new turn from the unread steering messages of `ended`, and returns it with the
+    /// messages' ids. The new turn's price is subtracted from `funds`. Returns `None` if all
+    /// messages were read.
     pub fn follow_up(
         self,
         ended: &Job,
@@ -119,18 +125,19 @@ impl SteeredTurn {
             sender.apply_to(&mut task);
         }
 
-        let held = payment
-            .price
-            .filter(|_| payment.escrow == Escrow::Held)
-            .unwrap_or_default()
-            .micros();
+        let escrow_micros = if payment.escrow == Escrow::Held {
+            payment.price.unwrap_or_default().micros()
+        } else {
+            0
+        };
         let fits_budget = task
             .paid_limit()
             .is_none_or(|max| payment.price.unwrap_or_default().micros() <= max);
-        if fits_budget && held <= *funds {
-            *funds -= held;
+        if fits_budget && escrow_micros <= *funds {
+            *funds -= escrow_micros;
         } else {
-            // Failed and not refused, so that the message stays in the history.
+            // The turn is created as failed instead of being rejected, so that the message stays in
+            // the history.
             let code = if fits_budget {
                 ErrorCode::InsufficientBalance
             } else {
@@ -145,31 +152,32 @@ impl SteeredTurn {
             task.payment = Payment::default();
         }
 
+        let job = Job::new_task(Arc::new(task));
         Some((
-            NewTurn::new(
-                Job::new_task(Arc::new(task)),
-                conversation.clone(),
-                IfBusy::Queue,
-            ),
+            NewTurn::new(job, conversation.clone(), IfBusy::Queue),
             messages,
         ))
     }
 
+    /// Returns the ids of the unread steering messages, and their texts joined together.
     fn untaken(&self, ended: &Job) -> Option<(Vec<MessageId>, String)> {
-        let taken = taken_in(&self.parts);
+        let read_ids = taken_in(&self.parts);
         let unstored = ended.effects.iter().filter_map(Effect::note);
         let texts: HashMap<MessageId, &str> = self
             .notes
             .iter()
             .chain(unstored)
-            .map(|note| (note.id, note.content.as_str()))
+            .map(|message| (message.id, message.content.as_str()))
             .collect();
 
-        let untaken = ended.work.steering.iter().filter(|id| !taken.contains(id));
-        let (ids, untaken): (Vec<MessageId>, Vec<&str>) = untaken
-            .filter_map(|id| Some((*id, *texts.get(id)?)))
-            .unzip();
-        (!ids.is_empty()).then(|| (ids, untaken.join("\n\n")))
+        let unread = ended
+            .work
+            .steering
+            .iter()
+            .filter(|id| !read_ids.contains(id));
+        let (ids, unread): (Vec<MessageId>, Vec<&str>) =
+            unread.filter_map(|id| Some((*id, *texts.get(id)?))).unzip();
+        (!ids.is_empty()).then(|| (ids, unread.join("\n\n")))
     }
 }
 

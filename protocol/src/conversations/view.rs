@@ -1,4 +1,4 @@
-//! Conversations and their turns as clients see them.
+//! Conversations and their turns as clients see them. A turn is the task that answers one message.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,10 +48,11 @@ impl Conversation {
     }
 }
 
-/// A task's folded parts, and the last chunk that they cover.
+/// A task's output, assembled from its chunks into complete parts such as texts and tool calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Folded {
     pub parts: Json,
+    /// The sequence number of the last chunk that is included.
     pub last_seq: u64,
 }
 
@@ -100,7 +101,7 @@ pub struct TurnView {
 }
 
 impl TurnView {
-    /// The view of a turn without its parts.
+    /// Builds the view of a turn, without the answer's parts.
     #[must_use]
     pub fn of(task: &Task, siblings: Vec<TaskId>) -> Self {
         let TurnInput {
@@ -138,10 +139,14 @@ impl TurnView {
         }
     }
 
-    /// The turn as it was at an earlier change.
+    /// Returns the turn as it was at an earlier change.
     #[must_use]
     pub fn as_of(self, change: TurnChange) -> Self {
-        let error = self.error.filter(|_| change.status.is_final());
+        let error = if change.status.is_final() {
+            self.error
+        } else {
+            None
+        };
         Self {
             status: change.status,
             questions: change.questions,
@@ -167,7 +172,8 @@ impl TurnView {
     }
 }
 
-/// A creation, start, wait, answer or end of a turn, as nodes announce it to each other.
+/// A change to a turn that nodes announce to each other. The turn was created, started, began to
+/// wait, got an answer or ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TurnChange {
     pub conversation: ConversationId,
@@ -178,9 +184,11 @@ pub struct TurnChange {
 }
 
 impl TurnChange {
-    /// The changes of a job since it was loaded: one for its creation, and one for the rest. Each change takes a version.
+    /// Returns the changes to a turn's job (its task and queue state) since it was loaded. There is
+    /// one change for its creation, and one for everything else. Each change increments the
+    /// conversation's version.
     pub fn of_job(job: &Job, conversation: &mut Conversation, now: Timestamp) -> Vec<Self> {
-        let is_shown = |effect: &Effect| {
+        let is_visible_change = |effect: &Effect| {
             matches!(
                 effect,
                 Effect::Claimed(_)
@@ -192,7 +200,11 @@ impl TurnChange {
             )
         };
 
-        let changed = job.task().filter(|_| job.effects.iter().any(is_shown));
+        let changed_task = if job.effects.iter().any(is_visible_change) {
+            job.task()
+        } else {
+            None
+        };
         let change = |task: &Task| Self {
             conversation: conversation.id,
             version: conversation.next_version(now),
@@ -203,7 +215,7 @@ impl TurnChange {
         job.as_created
             .as_deref()
             .into_iter()
-            .chain(changed)
+            .chain(changed_task)
             .map(change)
             .collect()
     }

@@ -1,21 +1,21 @@
-//! Which part of a history is read.
+//! Selects which part of a conversation's history to read.
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 
-/// Bounds on the turns before the one whose history is read. That turn itself is always included.
+/// Limits the earlier turns in a turn's history. The turn itself is always included.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Window {
-    /// Only those after this one.
+    /// Includes only the turns after this turn.
     pub after: Option<TaskId>,
-    /// Only so many.
+    /// Includes only this many of the most recent turns.
     pub last: Option<u32>,
 }
 
 impl Window {
-    /// Whether the oldest turn that is read gets the system messages of the first. Who names
-    /// `after` has seen them.
+    /// Returns whether the first turn's system messages are copied to the oldest turn that is
+    /// returned. A caller that specifies `after` has already seen them.
     #[must_use]
     pub const fn repeats_system_messages(self) -> bool {
         self.last.is_some() && self.after.is_none()
@@ -31,7 +31,7 @@ impl Window {
     }
 }
 
-/// The messages of a context that instruct the model, if it has any.
+/// Returns the system and developer messages from a list of imported messages, if there are any.
 #[must_use]
 pub fn system_messages(context: &Json) -> Option<Json> {
     #[derive(serde::Deserialize)]

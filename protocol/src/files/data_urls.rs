@@ -1,10 +1,10 @@
-//! Files that arrive inline. One is stored only if the very same `data:` URL can be written again
-//! for released programs.
+//! Files that are sent inline as `data:` URLs. Such a file is stored separately only if exactly the
+//! same URL can be rebuilt from it, because existing clients expect to get their URL back.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// A smaller file costs less in the history than in rows of its own.
+/// A smaller file is cheaper to leave inline than to store in rows of its own.
 pub const STORED_BYTES_MIN: usize = 16 * 1024;
 const HEADER_BYTES_MAX: usize = 300;
 
@@ -14,14 +14,14 @@ pub struct DataUrl {
     pub content: Vec<u8>,
 }
 
-/// Whether a text is the header of a URL in base64, and needs no escapes in JSON.
+/// Returns whether a text is the header of a base64 `data:` URL, and needs no escapes in JSON.
 #[must_use]
 pub fn is_header(text: &str) -> bool {
     let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) && !b"\"\\,".contains(&byte);
     text.len() <= HEADER_BYTES_MAX && type_in(text).is_some() && text.bytes().all(is_plain)
 }
 
-/// The media type in a header.
+/// Returns the media type in a header.
 #[must_use]
 pub fn type_in(header: &str) -> Option<&str> {
     header.strip_prefix("data:")?.strip_suffix(";base64")
@@ -33,15 +33,16 @@ pub fn header_for(media_type: &str) -> Option<String> {
 }
 
 impl DataUrl {
-    /// `None` for a URL that stays as it is. The decoder refuses every other spelling of the same
-    /// bytes.
+    /// Decodes a URL whose file should be stored separately. Returns `None` if the URL should stay
+    /// inline. The decoder accepts only canonical base64, so encoding the content again gives the
+    /// same URL.
     #[must_use]
     pub fn to_store(url: &str) -> Option<Self> {
-        let (header, digits) = url
+        let (header, base64) = url
             .split_once(',')
             .filter(|(header, _)| is_header(header))?;
         let content = STANDARD
-            .decode(digits)
+            .decode(base64)
             .ok()
             .filter(|content| content.len() > STORED_BYTES_MIN)?;
 
@@ -59,7 +60,7 @@ impl DataUrl {
     }
 }
 
-/// The length of so many bytes in base64.
+/// Returns the length of `size` bytes in base64.
 #[must_use]
 pub const fn encoded_bytes(size: u64) -> u64 {
     size.div_ceil(3) * 4

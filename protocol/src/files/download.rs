@@ -1,4 +1,4 @@
-//! What a download's request asks for, and the headers of its response.
+//! Parses the byte range of a file download, and builds the headers of the response.
 
 use std::ops::Range;
 
@@ -8,11 +8,12 @@ use super::file::StoredFile;
 use crate::base::charset;
 use crate::base::text::{cut_middle, hex};
 
-/// Proxies refuse long headers, and an encoded character takes up to twelve bytes.
+/// Proxies reject long headers, and a percent-encoded character takes up to twelve bytes.
 const NAME_CHARS_MAX: usize = 200;
 const ENCODED_IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 const PDF: &str = "application/pdf";
-/// The types that a browser may show, besides audio and video. None of them can have a script.
+/// The media types that a browser may display inline, besides audio and video. None of them can
+/// contain a script.
 const SHOWN: &[&str] = &[
     "image/png",
     "image/jpeg",
@@ -30,15 +31,15 @@ pub enum Wanted {
     Unsatisfiable,
 }
 
-/// Reads one end of a range, which may have any number of digits.
+/// Parses one end of a range. A number that is too large saturates instead of failing.
 fn position(digits: &str) -> Option<u64> {
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(u64::MAX))
 }
 
 impl Wanted {
-    /// Reads a `Range` header. HTTP lets a server answer one that is malformed, or has several
-    /// ranges, with the whole.
+    /// Parses a `Range` header. HTTP allows a server to send the complete file if the header is
+    /// malformed or has several ranges.
     #[must_use]
     pub fn read(header: &str, size: u64) -> Self {
         let header = header.to_ascii_lowercase();
@@ -71,37 +72,39 @@ pub fn entity_tag(file: &StoredFile) -> String {
     format!("\"{}\"", hex(&file.sha256))
 }
 
-/// Browsers take a slash for a folder, and turn a name around at a mark of direction.
+/// Browsers treat a slash as a folder separator, and a bidirectional control character can disguise
+/// a file's extension.
 fn is_unsafe_in_name(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '/' | '\\' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
 
-fn disposition(file: &StoredFile, is_shown: bool) -> String {
-    let kind = if is_shown { "inline" } else { "attachment" };
+fn disposition(file: &StoredFile, is_inline: bool) -> String {
+    let kind = if is_inline { "inline" } else { "attachment" };
     let name = if file.name.is_empty() {
         file.id.to_string()
     } else {
         file.name.replace(is_unsafe_in_name, "_")
     };
     let name = cut_middle(&name, NAME_CHARS_MAX);
-    let in_ascii = name.replace(
+    let ascii_name = name.replace(
         |letter: char| !letter.is_ascii() || "\"%;".contains(letter),
         "_",
     );
 
     format!(
-        "{kind}; filename=\"{in_ascii}\"; filename*=UTF-8''{}",
+        "{kind}; filename=\"{ascii_name}\"; filename*=UTF-8''{}",
         utf8_percent_encode(&name, ENCODED_IN_NAME)
     )
 }
 
 fn served_type(file: &StoredFile) -> &str {
-    let essence = file.media_type.split(';').next().unwrap_or_default();
-    // A page of this origin could load these as its own script, style or service worker.
+    let mime_type = file.media_type.split(';').next().unwrap_or_default();
+    // A page on this origin could load these types as its own script, stylesheet or service worker,
+    // so they are served as plain text.
     let is_code = ["script", "css", "wasm"]
         .iter()
-        .any(|word| essence.contains(word));
+        .any(|word| mime_type.contains(word));
     if is_code {
         "text/plain"
     } else {
@@ -109,31 +112,32 @@ fn served_type(file: &StoredFile) -> &str {
     }
 }
 
-/// For a text file that would be served without a charset: its `Content-Type` with the charset of
-/// its first bytes.
+/// Returns the `Content-Type` with a charset detected from the file's first bytes. Returns `None`
+/// if the file is not text, or already has a charset.
 #[must_use]
 pub fn type_with_charset(file: &StoredFile, beginning: &[u8]) -> Option<String> {
-    let essence = Some(served_type(file))
+    let mime_type = Some(served_type(file))
         .filter(|served| served.starts_with("text/") && !served.contains(';'))?;
     let media_type = Some(file.media_type.as_str());
     let encoding = charset::detect(beginning, media_type, beginning.len() as u64 == file.size);
     Some(format!(
-        "{essence}; charset={}",
+        "{mime_type}; charset={}",
         encoding.name().to_ascii_lowercase()
     ))
 }
 
-/// The headers that describe a file, and keep it from running on the server's origin.
+/// Returns the headers that describe a file, and that prevent it from running as a page on the
+/// server's origin.
 #[must_use]
 pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
-    let essence = file.media_type.split(';').next().unwrap_or_default();
-    let is_recording =
-        (essence.starts_with("audio/") || essence.starts_with("video/")) && !essence.contains('+');
+    let mime_type = file.media_type.split(';').next().unwrap_or_default();
+    let is_recording = (mime_type.starts_with("audio/") || mime_type.starts_with("video/"))
+        && !mime_type.contains('+');
     let mut headers = vec![
         ("content-type", served_type(file).to_owned()),
         (
             "content-disposition",
-            disposition(file, is_recording || SHOWN.contains(&essence)),
+            disposition(file, is_recording || SHOWN.contains(&mime_type)),
         ),
         ("x-content-type-options", "nosniff".into()),
         ("accept-ranges", "bytes".into()),
@@ -142,8 +146,9 @@ pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
         ("referrer-policy", "no-referrer".into()),
     ];
 
-    // Browsers show a PDF in an origin of their own, and not at all in a sandbox.
-    if essence != PDF {
+    // Browsers isolate a PDF in a separate origin anyway, and do not display it at all in a
+    // sandbox.
+    if mime_type != PDF {
         headers.push((
             "content-security-policy",
             "sandbox; default-src 'none'; media-src 'self'".into(),

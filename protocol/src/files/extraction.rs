@@ -1,35 +1,38 @@
-//! Takes the `data:` URLs out of a request as it arrives. OpenAI's clients post all files of a chat
-//! with each message.
+//! Removes large `data:` URLs from a JSON request body while it arrives, so that they are never all
+//! in memory at once. OpenAI's clients send all files of a chat again with each message.
 //!
-//! The JSON is not checked here.
+//! This module does not validate the JSON.
 
 use super::data_urls::STORED_BYTES_MIN;
 use super::references::ends_with_field;
 use crate::base::json::write_string;
 
-/// The fields in which OpenAI's APIs take files.
+/// The fields in which OpenAI's APIs accept files.
 const FIELDS: [&str; 3] = ["\"url\"", "\"image_url\"", "\"file_data\""];
 
 #[derive(Debug, Default)]
 pub struct Extractor {
+    /// The body so far, with the extracted URLs replaced.
     kept: Vec<u8>,
-    /// The place of the quote that has opened the present string.
+    /// The index of the opening quote, while the scanner is inside a string.
     string_start: Option<usize>,
     is_escaped: bool,
 }
 
 impl Extractor {
-    /// Consumes bytes up to the end of the next large `data:` URL, and returns that. Call
-    /// [`Self::put`] before the next push.
+    /// Consumes bytes up to the end of the next large `data:` URL, and returns that URL. The caller
+    /// must then supply a replacement with [`Self::put`] before pushing more bytes.
     pub fn push(&mut self, bytes: &mut &[u8]) -> Option<String> {
         while !bytes.is_empty() {
             let was_escaped = std::mem::take(&mut self.is_escaped);
-            let last = if was_escaped {
+            let delimiter_index = if was_escaped {
                 Some(0)
             } else {
                 memchr::memchr2(b'"', b'\\', bytes)
             };
-            let (piece, rest) = bytes.split_at(last.map_or(bytes.len(), |last| last + 1));
+            let (piece, rest) = bytes.split_at(
+                delimiter_index.map_or(bytes.len(), |delimiter_index| delimiter_index + 1),
+            );
             *bytes = rest;
             self.kept.extend_from_slice(piece);
             match (piece.last(), self.string_start) {
@@ -54,19 +57,22 @@ impl Extractor {
         let is_file = string.len() > STORED_BYTES_MIN
             && string.starts_with(b"\"data:")
             && FIELDS.iter().any(|name| ends_with_field(before, name));
-        let url = is_file
-            .then(|| serde_json::from_slice(string).ok())
-            .flatten()?;
+        if !is_file {
+            return None;
+        }
+
+        let url = serde_json::from_slice(string).ok()?;
         self.kept.truncate(start);
         Some(url)
     }
 
-    /// Writes what stands for the URL that was taken out.
+    /// Writes the replacement for the URL that was just removed.
     pub fn put(&mut self, url: &str) {
         write_string(&mut self.kept, url);
     }
 
-    /// The larger of two sizes: the string that is arriving, and all that is kept before it.
+    /// Returns the size to check against a limit. That is the size of the current string or the
+    /// size of everything before it, whichever is larger.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let before = self.string_start.unwrap_or(self.kept.len());

@@ -14,16 +14,16 @@ const TYPE_BYTES_MAX: usize = 255;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredFile {
     pub id: FileId,
-    /// The agent to whose quota the file counts, and whose erasure deletes it.
+    /// The agent whose quota the file counts against. Erasing that agent deletes the file.
     pub client: AgentId,
-    /// Likewise, one of that agent's end users.
+    /// The end user that the file belongs to, if any. Erasing that end user deletes the file too.
     pub external_client: Option<String>,
     pub name: String,
     pub media_type: String,
-    /// During the upload, no less than what has been written.
+    /// The size in bytes. During the upload, it is at least the size of the bytes written so far.
     pub size: u64,
     pub sha256: [u8; 32],
-    /// The size of each piece but the last.
+    /// The file is stored in pieces of this size. The last piece may be smaller.
     pub piece_bytes: u32,
     pub is_in_bucket: bool,
     pub created_at: Timestamp,
@@ -66,7 +66,8 @@ impl StoredFile {
     }
 }
 
-/// A name may be any text. A very long one loses its middle, and so keeps its extension.
+/// Returns the name to store. A very long name is truncated in the middle, so that it keeps its
+/// extension.
 #[must_use]
 pub fn stored_name(name: &str) -> String {
     cut_middle(name, NAME_CHARS_MAX).into_owned()
@@ -79,20 +80,21 @@ fn is_token(text: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"!#$&^_.+-".contains(&byte))
 }
 
-/// A declared type in lower case, with no parameter but its charset. It is safe to send as a header.
+/// Normalises a declared media type to lower case, and removes all parameters except the charset.
+/// The result is safe to send as a header.
 #[must_use]
 pub fn stored_type(declared: &str) -> String {
     let declared = declared.to_ascii_lowercase();
     let mut fields = declared.split(';').map(str::trim);
-    let essence = fields.next().unwrap_or_default();
-    let is_valid = essence
+    let mime_type = fields.next().unwrap_or_default();
+    let is_valid = mime_type
         .split_once('/')
         .is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype));
 
-    // curl declares a form unless it is told a type.
+    // curl sends the form type by default, so that type says nothing about the file.
     if !is_valid
         || declared.len() > TYPE_BYTES_MAX
-        || essence == "application/x-www-form-urlencoded"
+        || mime_type == "application/x-www-form-urlencoded"
     {
         return UNKNOWN_TYPE.into();
     }
@@ -101,7 +103,7 @@ pub fn stored_type(declared: &str) -> String {
         .find_map(|field| field.strip_prefix("charset="))
         .map(|name| name.trim_matches('"'));
     match charset.filter(|name| is_token(name)) {
-        Some(name) => format!("{essence}; charset={name}"),
-        None => essence.into(),
+        Some(name) => format!("{mime_type}; charset={name}"),
+        None => mime_type.into(),
     }
 }

@@ -1,11 +1,13 @@
-//! Stored files. A `file` part refers to one by a *reference*, and its bytes are kept in *pieces*.
+//! Stored files. A message refers to a file with a *reference*, which is a URL of the form
+//! `muster:file:<id>`. A file's bytes are stored in numbered *pieces*.
 //!
 //! # Layout
-//! * [`file`]: the record, and its name and type; [`pieces`]: its bytes
-//! * [`references`]: finds them in JSON; [`signed_urls`]: addresses that need no credential
-//! * [`data_urls`]: files that arrive inline; [`extraction`]: takes those out of a request as it
-//!   arrives
-//! * [`download`]: ranges, and the headers under which a browser runs nothing
+//! * [`file`] defines a file's record, and [`pieces`] encodes its bytes.
+//! * [`references`] finds references in JSON.
+//! * [`signed_urls`] creates download URLs that need no credential.
+//! * [`data_urls`] decodes files that are sent inline, and [`extraction`] removes them from a
+//!   request while it arrives.
+//! * [`download`] parses byte ranges, and builds headers that keep browsers from running a file.
 
 pub mod data_urls;
 pub mod download;

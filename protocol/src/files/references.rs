@@ -1,8 +1,9 @@
-//! References to stored files: `muster:file:<id>`, as the `url` of any JSON object.
+//! References to stored files. A reference has the form `muster:file:<id>`, and appears as the
+//! `url` field of any JSON object.
 //!
-//! References are recognised by their exact bytes, without reading JSON's escapes. The check of a
-//! sender's rights and the signing of addresses both rely on this module, so a reference that
-//! evades the first is not signed either.
+//! References are recognised by their exact bytes, without decoding JSON escapes. Both the check of
+//! a sender's permissions and the signing of download URLs use this module. So a reference that is
+//! disguised to evade the check never gets a signed URL either.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,7 +20,8 @@ const QUOTED_SCHEME: &str = "\"muster:file:";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {
     pub file: FileId,
-    /// If the file arrived as a `data:` URL: that URL up to its comma. It is stored after a `#`.
+    /// If the file was sent as a `data:` URL, this is the part of that URL before the comma. It is
+    /// appended to the reference after a `#`.
     pub inline: Option<String>,
 }
 
@@ -40,10 +42,13 @@ impl Reference {
         })
     }
 
-    /// The reference of a `file` part.
+    /// Returns the reference in a message's `file` part.
     #[must_use]
     pub fn in_part(part: &Part) -> Option<Self> {
-        let url = part.get("url").filter(|_| part.kind == PartKind::File)?;
+        if part.kind != PartKind::File {
+            return None;
+        }
+        let url = part.get("url")?;
         Self::parse(url.as_str().strip_prefix('"')?.strip_suffix('"')?)
     }
 }
@@ -51,19 +56,22 @@ impl Reference {
 impl fmt::Display for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}", self.file)?;
-        self.inline
-            .iter()
-            .try_for_each(|header| write!(f, "#{header}"))
+        if let Some(header) = &self.inline {
+            write!(f, "#{header}")?;
+        }
+        Ok(())
     }
 }
 
-/// Whether JSON that is cut off before a value ends with the name of this field.
+/// Returns whether `before`, which is the JSON text before a value, ends with this field's name and
+/// a colon.
 pub(super) fn ends_with_field(before: &[u8], quoted_name: &str) -> bool {
     let name = before.trim_ascii_end().strip_suffix(b":");
     name.is_some_and(|name| name.trim_ascii_end().ends_with(quoted_name.as_bytes()))
 }
 
-/// All references in a document. A text that only mentions one has none.
+/// Iterates over all references in a document. A reference that is merely mentioned in a text does
+/// not count.
 pub fn references_in(document: &Json) -> impl Iterator<Item = Reference> {
     let bytes = document.as_bytes();
     let is_url = |start: &usize| ends_with_field(&bytes[..*start], "\"url\"");
@@ -75,7 +83,7 @@ pub fn references_in(document: &Json) -> impl Iterator<Item = Reference> {
         })
 }
 
-/// The files that a document refers to, each once.
+/// Returns the files that a document refers to, without duplicates.
 #[must_use]
 pub fn files_in(document: &Json) -> Vec<FileId> {
     references_in(document)

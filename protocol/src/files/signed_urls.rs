@@ -1,4 +1,4 @@
-//! Addresses at which a file can be read for a while without a credential.
+//! Signed URLs, at which a file can be downloaded for a limited time without a credential.
 
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
@@ -25,7 +25,8 @@ impl Signer {
         Self { key }
     }
 
-    /// All three inputs have a fixed length, so a plain hash cannot be extended to another message.
+    /// All three inputs have a fixed length, so this plain hash is not open to a length-extension
+    /// attack.
     fn signature(&self, file: FileId, expires_ms: i64) -> String {
         let keyed = Sha256::new().chain_update(self.key);
         hex(&keyed
@@ -41,7 +42,7 @@ impl Signer {
             .into()
     }
 
-    /// `base` is the server's address, without a slash at its end.
+    /// Returns a signed URL. `base` is the server's URL, without a trailing slash.
     #[must_use]
     pub fn url(&self, base: &str, file: FileId, expires_at: Timestamp) -> String {
         let expires_ms = expires_at.unix_ms();
@@ -51,18 +52,16 @@ impl Signer {
         )
     }
 
-    /// An address for a page. It lasts one to two hours, and stays the same for one, so that
-    /// browsers can cache the file.
+    /// Returns a URL for use on a web page. It is valid for one to two hours, and stays the same
+    /// for an hour so that browsers can cache the file.
     #[must_use]
     pub fn url_for_page(&self, base: &str, file: FileId, now: Timestamp) -> String {
-        self.url(
-            base,
-            file,
-            Timestamp::from_unix_ms((now.unix_ms() / USUAL_MS + 2) * USUAL_MS),
-        )
+        let current_hour = now.unix_ms() / USUAL_MS;
+        let expires_at = Timestamp::from_unix_ms((current_hour + 2) * USUAL_MS);
+        self.url(base, file, expires_at)
     }
 
-    /// Replaces a `file` part's reference with an address for a page.
+    /// Replaces the reference in a message's `file` part with a signed URL for a web page.
     pub fn sign_part(&self, base: &str, part: &mut Part, now: Timestamp) {
         if let Some(reference) = Reference::in_part(part) {
             part.set("url", &self.url_for_page(base, reference.file, now));
@@ -86,7 +85,7 @@ impl Signer {
         Ok(())
     }
 
-    /// The file of an address that this server has signed, also if that has expired.
+    /// Returns the file of a URL that this server has signed, even if the URL has expired.
     #[must_use]
     pub fn file_of(&self, url: &str) -> Option<FileId> {
         let (_, rest) = url.rsplit_once(PATH)?;

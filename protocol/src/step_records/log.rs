@@ -1,11 +1,11 @@
-//! What a handler has written to its language's logger.
+//! The log lines that a task's handler writes with its programming language's logger.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::json::is_default;
 use crate::base::time::Timestamp;
 
-/// A line of a handler's log. The caller must be the worker sends it.
+/// A line of a handler's log, as the worker sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NewLogLine {
     /// The line's id. Lines with a duplicate id are dropped, so that a replay does not log them twice.

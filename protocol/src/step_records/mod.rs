@@ -1,13 +1,14 @@
-//! Step records: what a task's handler has done so far, so that a later attempt or a retry need not
-//! do it again.
+//! Step records, which store what a task's handler has done so far. A later attempt or a retry
+//! replays the records instead of repeating the work.
 //!
-//! The worker that holds a task is the only writer of its records, and they commit with its stream.
-//! The server keeps them, shows them, and adds to an open record the answer or the child's end that
-//! it waits for.
+//! Only the worker that has claimed a task writes its records, and they are committed together with
+//! the task's output. When the server returns a record that waits for an answer or a child task, it
+//! adds the answer or the child's result.
 //!
 //! # Layout
-//! * [`record`]: one record; [`log`]: one line of a handler's log; [`writes`]: both as a worker
-//!   sends them
+//! * [`record`] defines one record.
+//! * [`log`] defines one line of a handler's log.
+//! * [`writes`] validates the records and log lines that a worker sends.
 
 pub mod log;
 pub mod record;

@@ -1,4 +1,5 @@
-//! The record of one operation of a handler.
+//! The stored record of one operation of a task's handler, such as a step, a question or a call to
+//! a child task.
 
 use serde::{Deserialize, Serialize};
 
@@ -140,18 +141,18 @@ pub struct StepRecord {
 }
 
 impl StepRecord {
-    /// About the bytes that it takes in the store.
+    /// Returns approximately how many bytes the record takes in the store.
     #[must_use]
     pub fn bytes(&self) -> usize {
         const FIXED_BYTES: usize = 128;
-        let documents = [
+        let document_sizes = [
             &self.error,
             &self.marks,
             &self.state,
             &self.output,
             &self.result,
         ];
-        let documents = documents
+        let document_sizes = document_sizes
             .into_iter()
             .flatten()
             .map(|document| document.as_bytes().len());
@@ -160,7 +161,7 @@ impl StepRecord {
             .into_iter()
             .flatten()
             .chain([&self.key, &self.name]);
-        FIXED_BYTES + documents.sum::<usize>() + texts.map(String::len).sum::<usize>()
+        FIXED_BYTES + document_sizes.sum::<usize>() + texts.map(String::len).sum::<usize>()
     }
 }
 
@@ -186,7 +187,7 @@ pub struct RecordPage {
     pub next: Option<u32>,
 }
 
-/// The name of the step that a task's error blames.
+/// Returns the name of the step in which a task's error occurred.
 #[must_use]
 pub fn failed_step(error: &Json) -> Option<String> {
     #[derive(Deserialize)]

@@ -1,4 +1,5 @@
-//! The records and log lines that a worker sends with a step, a renewal or a release.
+//! The step records and log lines that a worker sends, either with an output chunk or when it
+//! renews or releases its claim on a task.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ use crate::limits::Limits;
 const NAME_CHARS_MAX: usize = 200;
 const LEVEL_CHARS_MAX: usize = 16;
 const MESSAGE_CHARS_MAX: usize = 4_000;
-/// The records that a timeline's entry names.
+/// The maximum number of skipped steps that a timeline entry lists by name.
 const NAMED_MAX: usize = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,10 +35,10 @@ fn shorten(text: &mut String, chars_max: usize) {
 
 fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
     shorten(&mut record.name, NAME_CHARS_MAX);
-    let refused = |code, what: &str| Refusal::field(code, "records", what);
+    let records_error = |code, message: &str| Refusal::field(code, "records", message);
     let limit = limit!(limits, steps_per_task_max);
     if record.number as usize > limit.value {
-        return Err(refused(
+        return Err(records_error(
             ErrorCode::LimitReached,
             "the task has too many step records. Move some steps into child tasks",
         )
@@ -48,12 +49,12 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
     if let Some(bytes) = record.result.as_ref().map(|result| result.as_bytes().len())
         && bytes > limit.value
     {
-        let what = format!("has a result that is too large, with {bytes} bytes of JSON");
-        return Err(refused(ErrorCode::InvalidPayload, &what).at(&limit));
+        let message = format!("has a result that is too large, with {bytes} bytes of JSON");
+        return Err(records_error(ErrorCode::InvalidPayload, &message).at(&limit));
     }
 
     if record.parent.is_some_and(|parent| parent >= record.number) {
-        return Err(refused(
+        return Err(records_error(
             ErrorCode::InvalidPayload,
             "a step record's `number` must be greater than the number of its parent record (`parent`)",
         ));
@@ -67,7 +68,8 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
 }
 
 impl StepWrites {
-    /// Checks the fields of a request. `None` if they hold nothing.
+    /// Validates the records and log lines of a request, and truncates long texts. Returns `None`
+    /// if there are none.
     pub fn read(
         records: Option<Vec<StepRecord>>,
         logs: Option<Vec<NewLogLine>>,
@@ -77,24 +79,23 @@ impl StepWrites {
             records: records.unwrap_or_default(),
             logs: logs.unwrap_or_default(),
         };
-        writes
-            .records
-            .iter_mut()
-            .try_for_each(|record| check(record, limits))?;
+        for record in &mut writes.records {
+            check(record, limits)?;
+        }
 
-        writes.logs.drain(
-            ..writes
-                .logs
-                .len()
-                .saturating_sub(limits.log_lines_per_task_max),
-        );
+        // Only the newest lines are stored.
+        let excess_lines = writes
+            .logs
+            .len()
+            .saturating_sub(limits.log_lines_per_task_max);
+        writes.logs.drain(..excess_lines);
 
         for line in &mut writes.logs {
             shorten(&mut line.level, LEVEL_CHARS_MAX);
             shorten(&mut line.message, MESSAGE_CHARS_MAX);
-            line.step
-                .iter_mut()
-                .for_each(|name| shorten(name, NAME_CHARS_MAX));
+            if let Some(step_name) = &mut line.step {
+                shorten(step_name, NAME_CHARS_MAX);
+            }
         }
 
         Ok(Some(writes).filter(|writes| !is_default(writes)))
@@ -107,22 +108,19 @@ impl StepWrites {
 
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.record_bytes()
-            + self
-                .logs
-                .iter()
-                .map(|line| line.message.len())
-                .sum::<usize>()
+        let log_bytes: usize = self.logs.iter().map(|line| line.message.len()).sum();
+        self.record_bytes() + log_bytes
     }
 
-    /// The operations that have lost a race. Their questions and children end too.
+    /// Iterates over the operations that the handler no longer needs, because a concurrent branch
+    /// finished first. Their questions and child tasks are ended too.
     pub fn withdrawn(&self) -> impl Iterator<Item = &StepRecord> {
         self.records
             .iter()
             .filter(|record| record.status == StepStatus::Withdrawn)
     }
 
-    /// A sentence about the records that a replay has passed over, if there are any.
+    /// Returns a sentence that lists the recorded steps which a replay skipped, if there are any.
     #[must_use]
     pub fn left_behind(&self) -> Option<String> {
         let records = self.records.iter().filter(|record| record.left_behind);

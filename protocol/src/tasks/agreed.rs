@@ -1,4 +1,5 @@
-//! Applies a signed agreement to the request for a task.
+//! Applies an agreement, which is the signed result of a price negotiation, to the request for a
+//! task.
 
 use serde::Deserialize;
 
@@ -10,21 +11,23 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::money::negotiation::agreement::Document;
 
-/// The only term that the server enforces. A discount for one capability must not buy another.
+/// The only negotiated term that the server enforces. A discount that was agreed for one capability
+/// must not be used for another.
 #[derive(Deserialize)]
 struct AgreedWork {
     capability: String,
 }
 
-/// The capability that the terms of a negotiation name.
+/// Returns the capability that the terms of a negotiation name, if any.
 #[must_use]
 pub fn agreed_capability(terms: &Json) -> Option<String> {
     terms.parse::<AgreedWork>().ok().map(|work| work.capability)
 }
 
 impl TaskRequest {
-    /// An agreement that names no capability may be from a time when its provider had only a
-    /// cheaper one.
+    /// Rejects a discount from an agreement that names no capability, unless the provider has only
+    /// one capability with a price. The agreement may have been made when the provider offered only
+    /// a cheaper capability.
     pub fn check_discount(&self, agreement: &Document, handlers: &Handlers) -> Result<(), Refusal> {
         let is_discount = handlers
             .terms(&self.capability)
@@ -44,7 +47,8 @@ impl TaskRequest {
         Ok(())
     }
 
-    /// Fills in what the agreement says, and refuses a field that contradicts it.
+    /// Fills in the provider, price and capability from the agreement. Fails if the request
+    /// contradicts the agreement.
     pub fn apply_agreement(&mut self, agreement: &Document) -> Result<(), Refusal> {
         let invalid = |field, message: &str| Err(misfit(field, message));
         if agreement.task_id.is_some() {
@@ -54,11 +58,10 @@ impl TaskRequest {
             );
         }
 
-        if *self
+        let provider = *self
             .provider_agent_id
-            .get_or_insert(agreement.provider_agent_id)
-            != agreement.provider_agent_id
-        {
+            .get_or_insert(agreement.provider_agent_id);
+        if provider != agreement.provider_agent_id {
             return invalid(
                 "provider_agent_id",
                 "must be the provider that signed the agreement",

@@ -1,4 +1,5 @@
-//! Retrying, cancelling or answering all tasks that match a filter, a page at a time.
+//! Validates requests that retry, cancel or answer all tasks that match a filter. Such a request
+//! handles one page of tasks at a time.
 
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +59,8 @@ pub struct BulkRequest {
     pub created_before: Option<String>,
 }
 
-/// An action, which also selects the tasks that it can still be done to. So doing it again repeats nothing.
+/// A validated bulk action. Each action only selects the tasks to which it still applies, so
+/// repeating a request does not affect a task twice.
 #[derive(Clone, Debug)]
 pub enum Action {
     Retry,
@@ -67,7 +69,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// The answer for one task. It is checked against that task's question, because only the first answer counts.
+    /// Builds the answer for one task. The value is validated against that task's question, because
+    /// a wrong answer cannot be corrected later.
     pub fn answers(answer: &Answer, task: &Task) -> Result<AnswersRequest, Refusal> {
         let mut answer = answer.clone();
         let question = task.questions().find(|open| open.id == answer.question);
@@ -89,36 +92,40 @@ impl BulkRequest {
     pub fn read(&self, now: Timestamp) -> Result<(Action, Selection), Refusal> {
         let action = self.action()?;
         self.check_filled()?;
-        let mut selection = self.selection(now)?;
-        let capability = self
+
+        let mut filter = self.selection(now)?;
+        let capability_tag = self
             .capability
             .iter()
             .map(|name| (CAPABILITY.to_owned(), name.clone()));
-        if self.capability.is_some() && selection.tags.iter().any(|(name, _)| name == CAPABILITY) {
+        if self.capability.is_some() && filter.tags.iter().any(|(name, _)| name == CAPABILITY) {
             return Err(invalid(
                 "capability",
                 "the request specifies a capability in both `capability` and `tags`. Remove one of the two",
             ));
         }
 
-        selection.tags = Tags::from_iter(capability).with(&selection.tags);
-        let has_others = self.status.is_some() || self.external_client.is_some();
-        if selection == Selection::default() && !has_others && self.action == ActionName::Cancel {
+        filter.tags = Tags::from_iter(capability_tag).with(&filter.tags);
+        let has_other_filters = self.status.is_some() || self.external_client.is_some();
+        if filter == Selection::default() && !has_other_filters && self.action == ActionName::Cancel
+        {
             return Err(Refusal::invalid(
                 "this request would cancel all tasks. Add a filter, such as `tags` or `status`",
             ));
         }
-        Ok((action, selection))
+
+        Ok((action, filter))
     }
 
-    /// The status to look for; `None` for both of an open task.
+    /// Returns the status to filter by. `None` means both `pending` and `in_progress`.
     #[must_use]
     pub fn status(&self) -> Option<TaskStatus> {
         self.status
             .or((self.action == ActionName::Retry).then_some(TaskStatus::Failed))
     }
 
-    /// A blank filter, as from a variable that was not set, would select more tasks than were meant.
+    /// Rejects blank filters. A blank filter usually comes from an unset variable, and ignoring it
+    /// would select more tasks than intended.
     fn check_filled(&self) -> Result<(), Refusal> {
         let tags = self
             .tags
@@ -137,20 +144,20 @@ impl BulkRequest {
         let blank = filters
             .into_iter()
             .find(|(_, text)| text.is_some_and(|text| text.trim().is_empty()));
-        blank.map_or(Ok(()), |(field, _)| {
-            Err(invalid(
+        match blank {
+            Some((field, _)) => Err(invalid(
                 field,
                 "is empty. Provide a value, or omit the field",
-            ))
-        })
+            )),
+            None => Ok(()),
+        }
     }
 
     fn action(&self) -> Result<Action, Refusal> {
         let is_retry = self.action == ActionName::Retry;
-        if self
-            .status
-            .is_some_and(|status| status == TaskStatus::Completed || status.is_final() != is_retry)
-        {
+        let is_wrong_status =
+            |status: TaskStatus| status == TaskStatus::Completed || status.is_final() != is_retry;
+        if self.status.is_some_and(is_wrong_status) {
             let message = if is_retry {
                 "only failed or cancelled tasks can be retried. Set this filter to \"failed\" or \"cancelled\""
             } else {
@@ -184,14 +191,14 @@ impl BulkRequest {
             .tags
             .as_ref()
             .map(|tags| tags.parse().unwrap_or_else(|_| tags.as_str().to_owned()));
-        let typed = TypedSelection {
+        let raw_filter = TypedSelection {
             tags: tags.as_deref(),
             error_type: self.error_type.as_deref(),
             failed_step: self.failed_step.as_deref(),
             created_after: self.created_after.as_deref(),
             created_before: self.created_before.as_deref(),
         };
-        typed.read(now)
+        raw_filter.read(now)
     }
 }
 

@@ -1,21 +1,23 @@
-//! A task's channel as a pure state machine: input from the client and output from the provider,
-//! each under the sender's own seqs and closed by a checksum, plus progress and a checkpoint. The
-//! store holds the bytes; this module decides what may be added.
+//! The pure logic of a task's channel, which carries two streams of chunks: input from the client
+//! and output from the provider. The store contains the bytes, and this module decides what may be
+//! added.
 //!
-//! * The receiver orders chunks by seq, so no node has to sequence them and a channel has no owner.
-//! * A direction starts at seq 0 or 1, fixed by its first chunk. If that has neither, it starts at
-//!   1 unless chunk 0 arrives. A missing chunk at either end leaves no gap and shows as a checksum
-//!   mismatch.
-//! * The checksum is computed at the end, over the stored bytes in pieces of
-//!   `limits.stream_read_bytes_max`. A running hash would need state for each stream, and any gap
-//!   would invalidate it.
-//! * Anything the provider stores starts the task, so a task that has output is not reassigned. A
-//!   task can thus be in progress before the first chunk of its task stream.
+//! * Each sender gives its chunks sequence numbers (`seq`), and the receiver sorts by them. So no
+//!   node has to put chunks in order, and any node may accept them.
+//! * A stream is numbered from 0 or from 1, depending on its first chunk. If the first chunk to
+//!   arrive has a higher number, the stream starts at 1 unless chunk 0 arrives later. A chunk that
+//!   is missing at either end leaves no gap, and is detected by the checksum.
+//! * The sender closes a stream with a checksum. The server verifies it at the end, reading the
+//!   stored bytes in portions of `limits.stream_read_bytes_max`. A running hash would need state
+//!   for each stream, and would be invalidated by any gap.
+//! * Anything that the provider stores starts the task, so a task that has output cannot be
+//!   reassigned. A task can therefore be in progress before its regular output stream has any
+//!   chunk.
 //!
 //! # Layout
-//! * this file: one direction: chunks, their order of arrival, the end; [`batch`]: chunks of many
-//!   streams at once
-//! * [`payloads`]: what clients push, and its bounds
+//! * This file handles the chunks and the end of one stream.
+//! * [`batch`] validates the chunks of many streams for one transaction.
+//! * [`payloads`] parses and encodes the messages on the channel.
 
 pub mod batch;
 pub mod payloads;
@@ -31,7 +33,7 @@ use crate::wire::topic::event;
 
 /// The largest integer that all JSON parsers represent exactly.
 pub const SEQ_MAX: u64 = (1 << 53) - 1;
-/// Maximum missing seqs listed in one error.
+/// The maximum number of missing sequence numbers that one error lists.
 pub const MISSING_SEQS_MAX: usize = 100;
 
 text_forms! {
@@ -73,7 +75,7 @@ impl Direction {
         }
     }
 
-    /// The event of a chunk.
+    /// Returns the name of the event that carries a chunk in this direction.
     #[must_use]
     pub const fn chunk_event(self) -> &'static str {
         match self {
@@ -82,7 +84,7 @@ impl Direction {
         }
     }
 
-    /// The event of its end.
+    /// Returns the name of the event that closes this direction.
     #[must_use]
     pub const fn complete_event(self) -> &'static str {
         match self {
@@ -91,7 +93,7 @@ impl Direction {
         }
     }
 
-    /// The direction as stored: 0 or 1.
+    /// Returns the number under which the direction is stored.
     #[must_use]
     pub const fn number(self) -> i16 {
         match self {
@@ -116,16 +118,16 @@ pub type Checksum = crate::signing::statement::Digest;
 /// The checksum and size with which the sender closes a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Closing {
-    /// Over all chunks' bytes, in seq order.
+    /// The hash of all chunks' bytes, in order of sequence number.
     pub checksum: Checksum,
-    /// In bytes.
+    /// The size in bytes.
     pub total_size: u64,
 }
 
-/// A chunk of a stream: bytes under the sender's seq.
+/// One chunk of a channel's stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChannelChunk {
-    /// Assigned by the sender.
+    /// The sequence number, which the sender assigns.
     pub seq: u64,
     pub bytes: Vec<u8>,
     /// Whether the chunk is received and delivered as base64; otherwise it is UTF-8.
@@ -135,32 +137,32 @@ pub struct ChannelChunk {
 /// The state of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamState {
-    /// The first seq, 0 or 1, once that is known: fixed by the first chunk if it bears one of them,
-    /// else by chunk 0.
+    /// The first sequence number, which is 0 or 1, once it is known. It is 1 if the first chunk to
+    /// arrive is numbered 1, and 0 if chunk 0 has arrived.
     pub base: Option<u64>,
-    /// The highest seq; none without a chunk.
+    /// The highest sequence number, or `None` if there are no chunks.
     pub last_seq: Option<u64>,
-    /// The chunk count, which is also the newest chunk's arrival number.
+    /// The number of chunks, which is also the arrival number of the newest chunk.
     pub chunks: u64,
-    /// The chunks' bytes, decoded.
+    /// The total decoded size of the chunks.
     pub bytes: u64,
-    /// How the stream ended, if it has.
+    /// The checksum and size that the sender declared, if the stream is closed.
     pub closing: Option<Closing>,
 }
 
 /// The result of accepting a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Taken {
-    /// A new chunk, with its arrival number (from 1).
+    /// The chunk is new. Contains its position in order of arrival, starting at 1.
     New(u64),
-    /// Already stored; nothing changes.
+    /// The chunk is already stored, so nothing changes.
     Duplicate,
 }
 
-/// Bounds of one direction.
+/// The size limits of one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamBounds {
-    /// Bytes, decoded.
+    /// The maximum total decoded size.
     pub bytes_max: u64,
     pub chunks_max: u64,
 }
@@ -175,28 +177,29 @@ impl From<&Limits> for StreamBounds {
 }
 
 impl StreamState {
-    /// Takes a chunk. `is_same` says whether the stored chunk of that seq has the same bytes, if
-    /// there is one.
+    /// Accepts a chunk. If a chunk with this `seq` is already stored, `matches_stored` says whether
+    /// it has the same bytes.
     ///
     /// # Errors
-    /// `seq_conflict`, `stream_complete`, `stream_too_large`, or a seq before the first. Nothing
-    /// changes.
+    /// Fails with `seq_conflict`, `stream_complete` or `stream_too_large`, or if `seq` is below the
+    /// stream's first number. The state is then unchanged.
     pub fn take(
         &mut self,
         seq: u64,
         size: usize,
-        is_same: Option<bool>,
+        matches_stored: Option<bool>,
         bounds: StreamBounds,
     ) -> Result<Taken, Refusal> {
-        match is_same {
-            // Even after the stream has closed: the first reply may have been lost.
+        match matches_stored {
+            // A repeat succeeds even after the stream has closed, because the first reply may have
+            // been lost.
             Some(true) => return Ok(Taken::Duplicate),
             Some(false) => return Err(Refusal::new(ErrorCode::SeqConflict).with("seq", &seq)),
             None => {}
         }
 
-        if let Some(closing) = &self.closing {
-            return Err(already_complete(closing));
+        if let Some(trailer) = &self.closing {
+            return Err(already_complete(trailer));
         }
 
         if seq == 0 && self.base == Some(1) {
@@ -208,9 +211,12 @@ impl StreamState {
         }
 
         let bytes = self.bytes.saturating_add(size as u64);
-        // A seq so far away that the chunks before it do not fit: the stream could never end.
-        let reach = seq.saturating_sub(self.first_seq()).saturating_add(1);
-        if bytes > bounds.bytes_max || self.chunks >= bounds.chunks_max || reach > bounds.chunks_max
+        // Also reject a number so high that the chunks before it would exceed the limit, because
+        // such a stream could never be completed.
+        let implied_chunk_count = seq.saturating_sub(self.first_seq()).saturating_add(1);
+        if bytes > bounds.bytes_max
+            || self.chunks >= bounds.chunks_max
+            || implied_chunk_count > bounds.chunks_max
         {
             let limit = if bytes > bounds.bytes_max {
                 Limit {
@@ -240,33 +246,34 @@ impl StreamState {
         Ok(Taken::New(self.chunks))
     }
 
-    /// Defaults to 1 while the base is unknown.
+    /// Returns the first sequence number, assuming 1 while it is unknown.
     #[must_use]
     pub fn first_seq(&self) -> u64 {
         self.base.unwrap_or(1)
     }
 
-    /// Whether the stream already ended with this closing; `false` while it is open.
+    /// Returns `true` if the stream is already closed with this checksum and size, and `false` if
+    /// it is still open.
     ///
     /// # Errors
-    /// `stream_complete`: it has ended otherwise.
-    pub fn is_closed_with(&self, closing: &Closing) -> Result<bool, Refusal> {
+    /// Fails with `stream_complete` if the stream was closed with a different checksum or size.
+    pub fn is_closed_with(&self, trailer: &Closing) -> Result<bool, Refusal> {
         match &self.closing {
             None => Ok(false),
-            Some(known) if known == closing => Ok(true),
-            Some(known) => Err(already_complete(known)),
+            Some(stored) if stored == trailer => Ok(true),
+            Some(stored) => Err(already_complete(stored)),
         }
     }
 }
 
-fn already_complete(closing: &Closing) -> Refusal {
+fn already_complete(trailer: &Closing) -> Refusal {
     Refusal::new(ErrorCode::StreamComplete)
-        .with("checksum", &closing.checksum)
-        .with("total_size", &closing.total_size)
+        .with("checksum", &trailer.checksum)
+        .with("total_size", &trailer.total_size)
 }
 
-/// Checks a stream against its closing, chunk by chunk in the order of seqs: it holds a hash and a
-/// bounded list, never the bytes.
+/// Checks a stream against the sender's checksum and size, one chunk at a time. It keeps only a
+/// hash and a bounded list of gaps in memory, never the bytes.
 #[derive(Clone, Debug)]
 pub struct Verifier {
     next_seq: u64,
@@ -274,35 +281,34 @@ pub struct Verifier {
     size: u64,
     missing: Vec<u64>,
     missing_count: u64,
-    /// Whether the last chunk ended in a high surrogate, which stays unpaired unless another chunk
-    /// follows.
+    /// Whether the last chunk ended with the first half of a UTF-16 surrogate pair. That half stays
+    /// unpaired unless another chunk follows.
     ends_with_half: bool,
 }
 
 impl Verifier {
     #[must_use]
     pub fn new(state: &StreamState) -> Self {
-        let missing = Vec::new();
-        let hash = Sha256::new();
         Self {
             next_seq: state.first_seq(),
-            hash,
+            hash: Sha256::new(),
             size: 0,
-            missing,
+            missing: Vec::new(),
             missing_count: 0,
             ends_with_half: false,
         }
     }
 
-    /// Adds a chunk. Call in seq order.
+    /// Adds a chunk. Chunks must be added in order of sequence number.
     pub fn feed(&mut self, chunk: &ChannelChunk) {
         self.ends_with_half = chunk.half().is_some();
         self.take(chunk.seq, chunk.whole());
     }
 
     fn take(&mut self, seq: u64, bytes: &[u8]) {
-        let room = MISSING_SEQS_MAX.saturating_sub(self.missing.len());
-        self.missing.extend((self.next_seq..seq).take(room));
+        let remaining_capacity = MISSING_SEQS_MAX.saturating_sub(self.missing.len());
+        self.missing
+            .extend((self.next_seq..seq).take(remaining_capacity));
         self.missing_count += seq.saturating_sub(self.next_seq);
         self.next_seq = seq.saturating_add(1);
         self.size += bytes.len() as u64;
@@ -312,11 +318,11 @@ impl Verifier {
         }
     }
 
-    /// Verifies the fed chunks against the sender's closing.
+    /// Compares the added chunks with the sender's checksum and size.
     ///
     /// # Errors
-    /// `missing_chunks` with the first missing seqs; `checksum_mismatch`.
-    pub fn finish(mut self, closing: &Closing) -> Result<(), Refusal> {
+    /// Fails with `missing_chunks`, listing the first gaps, or with `checksum_mismatch`.
+    pub fn finish(mut self, trailer: &Closing) -> Result<(), Refusal> {
         if self.ends_with_half {
             self.take(self.next_seq, "\u{FFFD}".as_bytes());
         }
@@ -329,12 +335,12 @@ impl Verifier {
         }
 
         let actual = Checksum::from_bytes(self.hash.finalize().into());
-        if actual == closing.checksum && self.size == closing.total_size {
+        if actual == trailer.checksum && self.size == trailer.total_size {
             return Ok(());
         }
 
         Err(Refusal::new(ErrorCode::ChecksumMismatch)
-            .with("expected", &closing.checksum)
+            .with("expected", &trailer.checksum)
             .with("actual", &actual)
             .with("size", &self.size))
     }

@@ -1,5 +1,5 @@
-//! Pays parts of a task's `up_to`. A worker names the total that it has charged so far, so a
-//! repeated request pays nothing.
+//! Payments for a task that is paid by usage, up to a maximum (`up_to`). The worker always reports
+//! the total that it has charged so far, so a repeated request does not pay twice.
 
 use super::record::payment::Escrow;
 use super::record::{Task, TaskRequest};
@@ -22,23 +22,26 @@ impl Task {
         .with("max", &up_to))
     }
 
-    /// Raises what the task has paid to `total`, and returns the entry for the difference.
+    /// Raises the amount that the task has paid to `total`, and returns the ledger entry for the
+    /// difference.
     pub(crate) fn charge(&mut self, total: Amount, at: Timestamp) -> Option<Entry> {
         let charges = self.queue.as_mut()?.charges.as_mut()?;
         if total <= charges.charged || self.provider == self.client {
             return None;
         }
 
-        let before = std::mem::replace(&mut charges.charged, total);
-        let amount = total.micros() - before.micros();
+        let previous_total = std::mem::replace(&mut charges.charged, total);
+        let amount = total.micros() - previous_total.micros();
 
-        // The fee is rounded once for the total, or small charges would avoid it.
-        let fee = self.payment.fee_of(total).micros() - self.payment.fee_of(before).micros();
+        // The fee is calculated from the totals, because the fee of a small charge would round down
+        // to zero.
+        let fee =
+            self.payment.fee_of(total).micros() - self.payment.fee_of(previous_total).micros();
         let escrow = Account::Escrow {
             task: self.id,
             holder: self.client,
         };
-        let moves = [
+        let postings = [
             (escrow, -amount),
             (Account::Agent(self.provider), amount - fee),
             (Account::Fees, fee),
@@ -49,30 +52,35 @@ impl Task {
             self.id,
             &format!("charge:{}", total.micros()),
             at,
-            &moves,
+            &postings,
         ))
     }
 
-    /// Lowers a new task's maximum by what the tasks that it continues have paid.
-    pub fn deduct_charges_of(&mut self, old: &Self) {
-        let own = self
+    /// Lowers a retry's maximum by the amount that the earlier tasks have already paid.
+    pub fn deduct_charges_of(&mut self, old_task: &Self) {
+        let charges = self
             .queue
             .as_mut()
             .and_then(|record| record.charges.as_mut());
-        let Some(((own, old), up_to)) = own.zip(old.charges()).zip(self.payment.price) else {
+        let (Some(charges), Some(old_charges), Some(up_to)) =
+            (charges, old_task.charges(), self.payment.price)
+        else {
             return;
         };
 
-        own.earlier = old.earlier.saturating_add(old.charged).min(up_to);
-        let rest = up_to.saturating_sub(own.earlier);
-        self.payment.fee = self.payment.fee_of(rest);
-        self.payment.price = Some(rest);
-        if rest == Amount::ZERO {
+        charges.earlier = old_charges
+            .earlier
+            .saturating_add(old_charges.charged)
+            .min(up_to);
+        let remaining = up_to.saturating_sub(charges.earlier);
+        self.payment.fee = self.payment.fee_of(remaining);
+        self.payment.price = Some(remaining);
+        if remaining == Amount::ZERO {
             self.payment.escrow = Escrow::None;
         }
     }
 
-    /// The fields of its request that decide how a retry pays.
+    /// Reconstructs the payment fields of the original request, which a retry needs.
     #[must_use]
     pub fn payment_request(&self) -> TaskRequest {
         TaskRequest {
@@ -81,7 +89,7 @@ impl Task {
             up_to: self
                 .charges()
                 .zip(self.payment.price)
-                .map(|(charges, rest)| rest.saturating_add(charges.earlier)),
+                .map(|(charges, remaining)| remaining.saturating_add(charges.earlier)),
             max_price: self.max_price,
             agreement_id: self.agreement(),
             ..TaskRequest::default()

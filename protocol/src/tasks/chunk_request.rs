@@ -51,10 +51,12 @@ pub struct ChunkRequest {
 }
 
 impl ChunkRequest {
-    /// The task the request names. A malformed id is rejected like another agent's task.
+    /// Returns the id of the task that the chunk is for. A malformed id gets the same error as
+    /// another agent's task.
     ///
     /// # Errors
-    /// `unauthorized`; `invalid_payload` when it names none at all.
+    /// Fails with `invalid_payload` if the id is missing, and with `unauthorized` if it is
+    /// malformed.
     pub fn task(&self) -> Result<TaskId, Refusal> {
         if self
             .task_id
@@ -74,10 +76,11 @@ impl ChunkRequest {
             .ok_or_else(|| ErrorCode::Unauthorized.into())
     }
 
-    /// Checks the fields. A key from elsewhere (the `Idempotency-Key` header) stands in for a missing one.
+    /// Validates the request. `header_key` is the `Idempotency-Key` header, which applies if the
+    /// body has no key.
     ///
     /// # Errors
-    /// `invalid_content`, `invalid_kind`, or `invalid_payload` with the field.
+    /// Fails with `invalid_content`, `invalid_kind` or `invalid_payload`.
     pub fn into_chunk(
         self,
         header_key: Option<&str>,
@@ -99,8 +102,10 @@ impl ChunkRequest {
         let mut content = content
             .filter(|piece| piece.text.len() <= limit.value)
             .ok_or_else(invalid)?;
+
         let steps = StepWrites::read(self.records, self.logs, limits)?;
         let part = read_part(self.part, self.checkpoint, steps, &mut content, limits)?;
+
         let kind = match self.kind {
             None => ChunkKind::default(),
             Some(kind) => kind
@@ -146,7 +151,8 @@ impl ChunkRequest {
     }
 }
 
-/// Checks a chunk's part and checkpoint. The `text` of a text part moves to `content`.
+/// Validates the structured part of a chunk, together with its checkpoint and step records. The
+/// `text` of a text part is moved to `content`.
 fn read_part(
     sent: Option<Json>,
     checkpoint: Option<Json>,
@@ -154,19 +160,22 @@ fn read_part(
     content: &mut Piece,
     limits: &Limits,
 ) -> Result<Option<Box<ChunkPart>>, Refusal> {
-    sent.iter().try_for_each(|sent| {
-        check_document(sent, "part", limit!(limits, task_document_bytes_max))
-    })?;
+    if let Some(sent) = &sent {
+        check_document(sent, "part", limit!(limits, task_document_bytes_max))?;
+    }
     let part = sent
         .map(|sent| Part::read(&sent, "part", PartKind::OF_WORKERS))
         .transpose()?;
-    let of_step = checkpoint
+
+    let is_step_part = part
         .as_ref()
-        .map(|_| "checkpoint")
-        .or(steps.as_ref().map(|_| "records"));
-    if let Some(field) =
-        of_step.filter(|_| part.as_ref().is_none_or(|part| part.kind != PartKind::Step))
-    {
+        .is_some_and(|part| part.kind == PartKind::Step);
+    if !is_step_part && (checkpoint.is_some() || steps.is_some()) {
+        let field = if checkpoint.is_some() {
+            "checkpoint"
+        } else {
+            "records"
+        };
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             field,
@@ -209,10 +218,10 @@ fn read_part(
 }
 
 fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
-    let fits = !key.is_empty()
+    let is_valid = !key.is_empty()
         && key.len() <= limits.idempotency_key_bytes_max
         && !key.chars().any(char::is_control);
-    if fits {
+    if is_valid {
         return Ok(key.into());
     }
 

@@ -1,7 +1,8 @@
-//! Cleanups: tasks that a worker defers, and that the server submits when the deferring task ends.
+//! Cleanups, which are tasks that a worker registers (defers) while it runs a task. The server
+//! submits them when that task ends, for example to delete temporary files.
 //!
-//! A cleanup task has no parent, conversation, end user, tags or budget, so nothing that stops the
-//! ended task reaches it.
+//! A cleanup task has no parent, conversation, end user, tags or budget. Whatever stopped the
+//! original task therefore cannot stop its cleanups.
 
 use std::collections::HashMap;
 
@@ -25,19 +26,21 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
-/// These bound the transaction that ends a task, which cannot refuse its cleanups any more.
+/// These limits bound the size of the transaction that ends a task. They are enforced when a
+/// cleanup is registered, because the end of a task cannot be rejected.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 const PENDING_MAX: usize = 1_000;
 const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// What a cleanup counts as, apart from its input.
+/// The size that a cleanup counts as, in addition to its input.
 const FIXED_BYTES: usize = 256;
-/// How long a cleanup waits for a sticky handler on the last worker, if the ended task itself was not sticky.
+/// How long a cleanup waits for the worker process that ran the ended task, if that task set no
+/// time of its own. This applies only if the cleanup's handler is sticky.
 const STICKY_MS_DEFAULT: i64 = 30_000;
 
 /// Identifies a cleanup within a task and that task's retries.
 pub type CleanupId = [u8; 16];
 
-/// The id as clients see it.
+/// Formats the id for clients.
 #[must_use]
 pub fn shown_id(id: CleanupId) -> String {
     format!("{:032x}", u128::from_be_bytes(id))
@@ -72,9 +75,10 @@ pub struct DeferRequest {
 }
 
 impl DeferRequest {
-    /// Validates the request of a worker that holds `task`.
+    /// Validates the request of the worker that is running `task`.
     pub fn read(self, worker: &Agent, task: &Task, limits: &Limits) -> Result<Cleanup, Refusal> {
-        // No quota refuses a cleanup, so cleanups of cleanups could multiply without end.
+        // Quotas never reject a cleanup, so cleanups that register cleanups could multiply without
+        // limit.
         if task.cleanup().is_some() {
             return Err(Refusal::saying(
                 ErrorCode::InvalidPayload,
@@ -110,8 +114,8 @@ impl DeferRequest {
         let step = id_of(&[self.step.as_bytes()]);
         let when = self.when.unwrap_or_default();
 
-        // A step that runs again with another input has acquired another resource, which needs its
-        // own cleanup.
+        // The input is part of the id. A step that runs again with another input has acquired
+        // another resource, which needs its own cleanup.
         let id = id_of(&[
             &owner_of_client(worker.id, worker.owner),
             &step,
@@ -161,21 +165,22 @@ fn unknown_cleanup() -> Refusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cleanup {
     pub id: CleanupId,
-    /// A hash of the key of the step that deferred it.
+    /// A hash of the key of the step that registered the cleanup.
     pub step: [u8; 16],
-    /// The worker that deferred it, and becomes its client.
+    /// The worker that registered the cleanup. It becomes the client of the cleanup task.
     pub agent: AgentId,
     pub capability: String,
     pub input: Json,
     pub when: CleanupCondition,
 }
 
-/// A worker's change to the cleanups of its task. Repeating one changes nothing.
+/// A worker's change to the cleanups of its task. Repeating a change has no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CleanupChange {
-    /// Also restores the same cleanup if it was withdrawn.
+    /// Registers a cleanup, or restores it if it was withdrawn.
     Defer(Cleanup),
-    /// Has no effect on a cleanup of another owner, whose resource would otherwise leak.
+    /// Withdraws a cleanup. It has no effect on a cleanup that another owner registered, because
+    /// that owner's resource would leak.
     Withdraw {
         id: CleanupId,
         step: [u8; 16],
@@ -183,14 +188,14 @@ pub enum CleanupChange {
     },
 }
 
-/// What a task has stored, as far as it decides whether a change is allowed.
+/// A summary of a task's stored cleanups, for checking a change against the limits.
 #[derive(Clone, Copy, Debug)]
 pub struct CleanupTotals {
-    /// The pending cleanups, apart from the one that the change names.
+    /// The number of pending cleanups, not counting the one being changed.
     pub pending: usize,
-    /// Withdrawn cleanups count too, because a retry may need them again.
+    /// The size of all cleanups. Withdrawn cleanups count too, because a retry may need them again.
     pub bytes: usize,
-    /// Whether the cleanup that the change names exists.
+    /// Whether the cleanup being changed already exists.
     pub is_known: bool,
 }
 
@@ -202,7 +207,7 @@ impl CleanupChange {
         }
     }
 
-    /// About the bytes that it adds to the store.
+    /// Returns approximately how many bytes this change adds to the store.
     #[must_use]
     pub fn bytes(&self) -> usize {
         if let Self::Defer(cleanup) = self {
@@ -256,7 +261,8 @@ pub struct CleanupView {
     pub task_id: Option<TaskId>,
 }
 
-/// Refuses a retry that would continue at the failed step, and so rely on something that a cleanup has released.
+/// Rejects a retry that would continue at the failed step after a cleanup was submitted. The retry
+/// would rely on a resource that the cleanup may have released.
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else {
         return Ok(());
@@ -269,17 +275,19 @@ pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     Err(misfit("from", message))
 }
 
-/// Builds the tasks for an ended task's pending cleanups, which come oldest first, each with its agent's owner.
+/// Builds the tasks for the pending cleanups of an ended task. `pending` lists the cleanups oldest
+/// first, each with the owner of the agent that registered it.
 ///
-/// Each task names the one before it as its `next`. Each owner has a separate chain, so that a stranger who once held the
-/// task cannot delay anybody else's cleanup.
+/// The cleanups run in reverse order, so each task's `next` is the task built before it. Each owner
+/// has a separate chain, so that another owner's worker that once ran the task cannot delay anybody
+/// else's cleanups.
 #[must_use]
 pub fn tasks_for(
-    ended: &Task,
+    ended_task: &Task,
     pending: Vec<(Cleanup, Option<UserId>)>,
     now: Timestamp,
 ) -> Vec<(CleanupId, Task)> {
-    let mut worker = ended
+    let mut worker = ended_task
         .queue
         .as_ref()
         .and_then(|record| record.last_worker())
@@ -288,21 +296,23 @@ pub fn tasks_for(
         worker.sticky_ms.get_or_insert(STICKY_MS_DEFAULT);
     }
 
-    let mut newest = HashMap::new();
+    let mut newest_task_by_owner = HashMap::new();
     let mut tasks = Vec::new();
     for (cleanup, owner) in pending {
-        if cleanup.when == CleanupCondition::Unsuccessful && ended.status == TaskStatus::Completed {
+        if cleanup.when == CleanupCondition::Unsuccessful
+            && ended_task.status == TaskStatus::Completed
+        {
             continue;
         }
 
-        let entropy = id_of(&[ended.id.as_bytes(), &cleanup.id]);
+        let entropy = id_of(&[ended_task.id.as_bytes(), &cleanup.id]);
         let id = TaskId::new(now, entropy.first_chunk().copied().unwrap_or_default());
-        let next = newest.insert(owner_of_client(cleanup.agent, owner), id);
+        let next = newest_task_by_owner.insert(owner_of_client(cleanup.agent, owner), id);
         let mut record =
             QueueRecord::named(cleanup.agent, now, Some(now.plus_ms(DEADLINE_MS_DEFAULT)));
         record.cleanup_of = Some(Box::new(CleanupOf {
-            task_id: ended.id,
-            status: ended.status,
+            task_id: ended_task.id,
+            status: ended_task.status,
             next,
             document: None,
         }));

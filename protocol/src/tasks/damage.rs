@@ -1,20 +1,21 @@
-//! Keeps a task with a damaged document from its workers, who would take the store's substitute for
-//! the real one.
+//! Detects tasks with corrupt stored data. The store replaces an unreadable JSON document with a
+//! placeholder. Such a task must not reach a worker, which would mistake the placeholder for the
+//! real document.
 
 use super::record::progress::Checkpoint;
 use super::record::{Ending, Task, TaskStatus};
 use crate::base::json::Json;
-use crate::step_records::record::{ClaimedRecord, RecordPage};
+use crate::step_records::record::RecordPage;
 
-/// What the store reads in place of a damaged document. The leading space, which no parsed document
-/// keeps, tells the substitute from a peer's copy of this error.
+/// The placeholder that the store returns for a corrupt document. Parsing removes leading spaces,
+/// so the space distinguishes the placeholder from a copy of this error that a client sent.
 pub const SUBSTITUTE: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 
-/// The name of the only tag of a task whose tags are damaged. No client's tag begins with a space.
+/// The placeholder tag for a task whose tags are corrupt. A client's tag cannot start with a space.
 pub const LOST_TAGS: &str = " store_damaged";
 
-/// How a damaged task ends.
+/// Returns the outcome with which a damaged task ends.
 #[must_use]
 pub fn ending() -> Ending {
     let document = Json::from_trusted_bytes(SUBSTITUTE.trim_start().into());
@@ -29,7 +30,8 @@ pub fn is_lost(document: &Json) -> bool {
     document.as_bytes() == SUBSTITUTE.as_bytes()
 }
 
-/// Whether the task's input, metadata, claims or tags are lost. An omitted input counts as intact.
+/// Returns whether the task's input, metadata, claims or tags are corrupt. An input that was not
+/// loaded counts as intact.
 #[must_use]
 pub fn in_task(task: &Task) -> bool {
     is_lost(&task.input)
@@ -37,28 +39,27 @@ pub fn in_task(task: &Task) -> bool {
         || task.tags.iter().any(|(name, _)| name == LOST_TAGS)
 }
 
-/// Whether the task is open, and has lost one of its own documents or this checkpoint.
+/// Returns whether the task is open, and either one of its own documents or this checkpoint is
+/// corrupt.
 #[must_use]
 pub fn stops(task: &Task, checkpoint: Option<&Checkpoint>) -> bool {
     !task.status.is_final()
         && (in_task(task) || checkpoint.is_some_and(|saved| is_lost(&saved.state)))
 }
 
+/// Returns whether any of these step records contains a corrupt document.
 #[must_use]
 pub fn in_records(page: &RecordPage) -> bool {
-    page.records.iter().any(
-        |ClaimedRecord {
-             record, outcome, ..
-         }| {
-            let documents = [
-                &record.error,
-                &record.marks,
-                &record.state,
-                &record.output,
-                &record.result,
-                outcome,
-            ];
-            documents.into_iter().flatten().any(is_lost)
-        },
-    )
+    page.records.iter().any(|claimed| {
+        let record = &claimed.record;
+        let documents = [
+            &record.error,
+            &record.marks,
+            &record.state,
+            &record.output,
+            &record.result,
+            &claimed.outcome,
+        ];
+        documents.into_iter().flatten().any(is_lost)
+    })
 }

@@ -1,13 +1,17 @@
-//! The ledger entries that hold and settle a task's price.
+//! The ledger entries that put a task's price in escrow, and later pay it to the provider or refund
+//! it.
 //!
-//! The price is held in the ledger if the operator or the owner has ever funded the client agent,
-//! or if `ledger.required` is set. Other clients settle elsewhere and need not know about the
-//! ledger. Income from other agents is not funding: otherwise anyone could get an agent's hirings
-//! refused by paying it a cent.
+//! The price goes into escrow if the operator or the owner has ever funded the client agent, or if
+//! `ledger.required` is set. Other clients pay outside Muster, and do not need to know about the
+//! ledger. Income from other agents does not count as funding. Otherwise, anyone could pay an agent
+//! a cent, and the agent's own orders would then be rejected for lack of funds.
 //!
-//! The platform fee is fixed when the task is created, so a configuration change alters no existing
-//! deal. A hiring that fails at once holds and refunds its price in one transaction: both entries
-//! are visible, and a client that cannot pay gets that error first.
+//! The platform fee is fixed when the task is created, so a configuration change does not affect
+//! existing tasks.
+//!
+//! A task can fail at creation, for example if the hired agent is offline. Its price is then put in
+//! escrow and refunded in one transaction. Both entries are visible, and a client that cannot pay
+//! gets that error first.
 
 use super::record::charges::Charges;
 use super::record::payment::Escrow;
@@ -19,30 +23,34 @@ use crate::base::time::Timestamp;
 use crate::money::ledger::{self, Account, Entry, EntryKind, of_task};
 
 impl Task {
-    /// Whether the task has the price of the agent's handler in escrow, or else its base price if
-    /// that is required. An agreement replaces both.
+    /// Returns whether the task has enough money in escrow for this agent to run it. The required
+    /// amount is the price of the agent's handler, or else the agent's base price if
+    /// `require_base_price` is set. A negotiated agreement overrides both.
     #[must_use]
     pub fn pays_enough(&self, agent: &Agent, require_base_price: bool) -> bool {
-        let held = self
-            .fixed_price()
-            .filter(|_| self.payment.escrow == Escrow::Held)
-            .unwrap_or_default();
+        let in_escrow = if self.payment.escrow == Escrow::Held {
+            self.fixed_price().unwrap_or_default()
+        } else {
+            Amount::ZERO
+        };
         if self.agreement().is_some() || agent.id == self.client {
             return true;
         }
 
         match agent.handlers.terms(&self.capability).price {
-            Some(price) => held >= price,
+            Some(price) => in_escrow >= price,
             None => {
                 !require_base_price
-                    || held >= agent.default_price()
+                    || in_escrow >= agent.default_price()
                     || agent.shares_owner_with(self.client, self.client_owner)
             }
         }
     }
 
+    /// Checks that the task has enough money in escrow for this agent to run it.
+    ///
     /// # Errors
-    /// `invalid_amount`, unless [`Self::pays_enough`].
+    /// Fails with `invalid_amount` unless [`Self::pays_enough`] is true.
     pub fn require_price(&self, agent: &Agent, require_base_price: bool) -> Result<(), Refusal> {
         if self.pays_enough(agent, require_base_price) {
             return Ok(());
@@ -67,7 +75,7 @@ impl Task {
             .with("base_price", &agent.default_price()))
     }
 
-    /// The ledger entries to post when the task is created, in order.
+    /// Returns the ledger entries to post when the task is created, in order.
     #[must_use]
     pub fn entries_at_creation(&self) -> Vec<Entry> {
         let price = self.payment.price.unwrap_or_default();
@@ -79,64 +87,57 @@ impl Task {
         }
     }
 
-    /// The ledger entry for ending with this status, if money is held, and the resulting escrow
-    /// state.
+    /// Returns the ledger entry to post when the task ends with this status, and the resulting
+    /// escrow status. There is no entry if nothing is in escrow.
     #[must_use]
-    pub fn settlement(&self, ended: TaskStatus, at: Timestamp) -> (Option<Entry>, Escrow) {
+    pub fn settlement(&self, final_status: TaskStatus, at: Timestamp) -> (Option<Entry>, Escrow) {
         if self.payment.escrow != Escrow::Held {
             return (None, self.payment.escrow);
         }
 
+        // A task that is paid by usage has already paid its charges, so only the rest is refunded.
         if let Some(Charges { charged, .. }) = self.charges() {
-            let rest = self
+            let unused = self
                 .payment
                 .price
                 .unwrap_or_default()
                 .saturating_sub(charged)
                 .micros();
+            let escrow = Account::Escrow {
+                task: self.id,
+                holder: self.client,
+            };
+            let postings = [(escrow, -unused), (Account::Agent(self.client), unused)];
 
-            let moves = [
-                (
-                    Account::Escrow {
-                        task: self.id,
-                        holder: self.client,
-                    },
-                    -rest,
-                ),
-                (Account::Agent(self.client), rest),
-            ];
-
-            let refund =
-                (rest > 0).then(|| of_task(EntryKind::EscrowRefund, self.id, "settle", at, &moves));
-            return (
-                refund,
-                if charged > Amount::ZERO {
-                    Escrow::Released
-                } else {
-                    Escrow::Refunded
-                },
-            );
+            let refund = (unused > 0)
+                .then(|| of_task(EntryKind::EscrowRefund, self.id, "settle", at, &postings));
+            let escrow_status = if charged > Amount::ZERO {
+                Escrow::Released
+            } else {
+                Escrow::Refunded
+            };
+            return (refund, escrow_status);
         }
 
-        // No money moves between an agent and itself, not even a fee.
-        let ended = if self.provider == self.client {
+        // An agent that ran its own task gets a full refund, so that it pays no fee.
+        let final_status = if self.provider == self.client {
             TaskStatus::Cancelled
         } else {
-            ended
+            final_status
         };
-        let after = if ended == TaskStatus::Completed {
+        let escrow_status = if final_status == TaskStatus::Completed {
             Escrow::Released
         } else {
             Escrow::Refunded
         };
-        (Some(escrow_settle(self, ended, at)), after)
+        (Some(escrow_settle(self, final_status, at)), escrow_status)
     }
 }
 
 /// Pays the escrow to the provider, less the fee, if the task completed; otherwise refunds the
 /// client. Both entries use the same key, so a task settles only once.
 #[must_use]
-pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
+pub fn escrow_settle(task: &Task, final_status: TaskStatus, at: Timestamp) -> Entry {
     let price = task.payment.price.unwrap_or_default().micros();
     let fee = task.payment.fee.micros();
     let escrow = Account::Escrow {
@@ -144,17 +145,17 @@ pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
         holder: task.client,
     };
 
-    if ended == TaskStatus::Completed {
-        let moves = [
+    if final_status == TaskStatus::Completed {
+        let postings = [
             (escrow, -price),
             (Account::Agent(task.provider), price - fee),
             (Account::Fees, fee),
         ];
-        return of_task(EntryKind::EscrowRelease, task.id, "settle", at, &moves);
+        return of_task(EntryKind::EscrowRelease, task.id, "settle", at, &postings);
     }
 
-    let moves = [(escrow, -price), (Account::Agent(task.client), price)];
-    of_task(EntryKind::EscrowRefund, task.id, "settle", at, &moves)
+    let postings = [(escrow, -price), (Account::Agent(task.client), price)];
+    of_task(EntryKind::EscrowRefund, task.id, "settle", at, &postings)
 }
 
 #[cfg(test)]

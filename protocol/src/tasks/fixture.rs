@@ -1,4 +1,4 @@
-//! The builder for the tasks of tests, in this crate and in those above it.
+//! A builder of tasks for tests, in this crate and in the crates that depend on it.
 
 use super::record::terms::QueueRecord;
 use super::record::{NOBODY, Task, TaskRequest};
@@ -34,7 +34,7 @@ impl TaskBuilder {
         Self { created_at, ..self }
     }
 
-    /// A task for this provider.
+    /// Builds a task that is sent straight to this provider.
     #[must_use]
     pub fn direct(self, provider: AgentId) -> Task {
         let request = TaskRequest {
@@ -45,7 +45,7 @@ impl TaskBuilder {
         request.into_task(self.id, self.client, self.owner, self.created_at)
     }
 
-    /// A task with the queue terms of `request`.
+    /// Builds a task with the queue options of `request`.
     pub fn queued(self, request: &TaskRequest) -> Result<Task, Refusal> {
         let queue = QueueRecord::requested(request, self.owner, self.created_at)?;
         Ok(Task {

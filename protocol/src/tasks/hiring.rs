@@ -1,8 +1,9 @@
-//! Hirings: a user's order to an agent, carried out as a task.
+//! Hirings. A hiring is an order for one agent's work, placed with `POST /agents/<did>/hire`, and
+//! is carried out as a task.
 //!
-//! A hiring's state is derived from its task; database triggers copy it to the hiring's row only so
-//! that lists by state can use an index. A retry creates a new task, and messages stay with the
-//! hiring.
+//! A hiring's status is derived from its task. Database triggers copy the status to the hiring's
+//! row, only so that lists filtered by status can use an index. A retry creates a new task, but the
+//! messages stay with the hiring.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +47,7 @@ impl From<TaskStatus> for HiringStatus {
 }
 
 impl HiringStatus {
-    /// The state its task is in.
+    /// Returns the corresponding status of the hiring's task.
     #[must_use]
     pub const fn task_status(self) -> TaskStatus {
         match self {
@@ -58,10 +59,10 @@ impl HiringStatus {
         }
     }
 
-    /// Whether the hirer may try again.
+    /// Checks that the hiring may be retried.
     ///
     /// # Errors
-    /// [`ErrorCode::HiringNotActive`]: only a failed or cancelled hiring is retried.
+    /// Fails with [`ErrorCode::HiringNotActive`] unless the hiring failed or was cancelled.
     pub fn check_retry(self) -> Result<(), Refusal> {
         match self {
             Self::Failed | Self::Cancelled => Ok(()),
@@ -76,14 +77,14 @@ impl HiringStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hiring {
     pub id: HiringId,
-    /// The user who hires; none when an agent without an owner does.
+    /// The user who placed the order, or `None` if an agent without an owner placed it.
     pub user: Option<UserId>,
     /// The task's client.
     pub client: AgentId,
     /// The agent that is hired.
     pub agent: AgentId,
     pub agent_did: String,
-    /// The task that carries the hiring out; a retry makes a new task.
+    /// The task that carries out the hiring. A retry replaces it with a new task.
     pub task: TaskId,
     /// Derived from the task's status.
     pub status: HiringStatus,
@@ -147,7 +148,7 @@ pub struct HireRequest {
 }
 
 impl HireRequest {
-    /// The request for the hiring's task.
+    /// Builds the request for the hiring's task.
     #[must_use]
     pub fn task(self, provider: AgentId, capability_default: &str) -> TaskRequest {
         TaskRequest {

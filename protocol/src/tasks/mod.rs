@@ -1,8 +1,8 @@
-//! The rules for a single task. [`record`] is the bottom layer, and [`lifecycle`] changes a record
+//! The logic of a single task. [`record`] is the bottom layer, and [`lifecycle`] changes a record
 //! in response to events.
 //!
-//! Conversations, rules, usage and schedules build on this module. [`crate::queues`] assigns tasks
-//! to workers, on top of them all.
+//! Conversations, rules, usage and schedules build on this module. [`crate::queues`] builds on all
+//! of them, and assigns tasks to workers.
 
 pub mod agreed;
 pub mod bulk;

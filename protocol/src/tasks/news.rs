@@ -1,13 +1,16 @@
-//! Task notifications on the topics of agents and users, and the cursor that records which they
-//! have received.
+//! Notifications about tasks for agents and users, and the cursor that records which notifications
+//! a recipient has received.
 //!
-//! Missed notifications are derived from the tasks on reconnect. There is no queue of them, so
-//! nothing is written for an absent client and no committed change can be missing.
+//! When a client reconnects, the notifications that it missed are derived from the tasks
+//! themselves. They are not queued, so nothing is written for an offline client, and no committed
+//! change can be lost.
 //!
-//! A ping follows each notification and only its pong advances the cursor: a busy worker keeps
-//! sending heartbeats while notifications sit unread. A timestamp alone is not enough, because
-//! clocks differ and a change is published a moment after its time, so the cursor also lists the
-//! notifications of the last seconds.
+//! A ping follows each notification, and only the pong advances the cursor. Heartbeats would prove
+//! nothing, because a busy worker keeps sending them while notifications sit unread.
+//!
+//! A timestamp alone would not be a reliable cursor, because clocks differ and a change is
+//! published shortly after its timestamp. So the cursor also lists the notifications of the last
+//! few seconds.
 
 use std::collections::VecDeque;
 
@@ -21,26 +24,27 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::wire::topic::{agent_topic, event, hirer_topic};
 
-/// Maximum notices listed in one recipient's cursor.
+/// The maximum number of notifications that one cursor lists.
 const KEPT_MAX: usize = 256;
-/// How long a notice stays listed. Must exceed the delay between a change's timestamp and its
-/// publication.
+/// How long a notification stays listed in a cursor. This must exceed the delay between a change's
+/// timestamp and its publication.
 pub const KEPT_MS: i64 = 10_000;
 /// Allowed clock skew between nodes.
 const APART_MS: i64 = 2_000;
 
-/// What has happened to a task.
+/// A change to a task that its client or provider is notified of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// Assigned to the provider at this time, which distinguishes repeated assignments.
+    /// The task was assigned to the provider at this time. The time distinguishes repeated
+    /// assignments.
     Given(Timestamp),
-    /// Reassigned to another provider at this time.
+    /// The task was reassigned to another provider at this time.
     Taken(Timestamp),
     Ended,
 }
 
 impl Change {
-    /// Sort key among a task's changes. The end sorts last.
+    /// Returns the key that orders a task's changes. The end sorts last.
     fn place(self) -> Timestamp {
         match self {
             Self::Given(at) | Self::Taken(at) => at,
@@ -48,13 +52,13 @@ impl Change {
         }
     }
 
-    /// Whether a change that is delivered later makes this change obsolete.
+    /// Returns whether a change that is delivered later makes this change obsolete.
     #[must_use]
     pub fn is_superseded_by(self, later: Self) -> bool {
         self.place() <= later.place()
     }
 
-    /// The stored form: tag and time.
+    /// Returns the stored representation, which is a number for the variant and a time.
     #[must_use]
     pub fn to_parts(self) -> (u8, i64) {
         match self {
@@ -66,9 +70,9 @@ impl Change {
 
     /// The inverse of [`Self::to_parts`].
     #[must_use]
-    pub fn from_parts(which: u8, at: i64) -> Self {
+    pub fn from_parts(variant: u8, at: i64) -> Self {
         let at = Timestamp::from_unix_ms(at);
-        match which {
+        match variant {
             0 => Self::Given(at),
             2 => Self::Taken(at),
             _ => Self::Ended,
@@ -76,31 +80,31 @@ impl Change {
     }
 }
 
-/// A task change as recorded in a cursor.
+/// Identifies one notification in a cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Notice {
     pub task: TaskId,
     pub change: Change,
 }
 
-/// The subject of an event's payload.
+/// Whether an event's payload describes the task or its hiring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum About {
     Task,
-    /// The hiring that it belongs to.
+    /// The hiring (a user's order to an agent) that the task carries out.
     Hiring,
 }
 
-/// The topic on which `reader` is notified.
+/// Returns the topic on which `recipient` is notified.
 #[must_use]
-pub fn topic_of(reader: Owner) -> String {
-    match reader {
+pub fn topic_of(recipient: Owner) -> String {
+    match recipient {
         Owner::Agent(agent) => agent_topic(agent),
         Owner::User(user) => hirer_topic(user),
     }
 }
 
-/// The parties to notify about a task, without duplicates.
+/// Iterates over the agents and users to notify about a task, without duplicates.
 pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
     let provider = Some(task.provider).filter(|provider| ![task.client, NOBODY].contains(provider));
     let agents = std::iter::once(task.client)
@@ -109,11 +113,11 @@ pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
     agents.chain(task.client_owner.map(Owner::User))
 }
 
-/// The events that notify `reader` of a change, in order. The agent that ended a task is not
-/// notified of that.
+/// Returns the events that notify `recipient` of a change, in order. The agent that ended a task is
+/// not notified of its end.
 #[must_use]
-pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<AgentId>) -> Events {
-    let hiring = |event| task.hiring.map(|_| (event, About::Hiring));
+pub fn events(recipient: Owner, task: &Task, change: Change, ended_by: Option<AgentId>) -> Events {
+    let if_hiring = |event| task.hiring.map(|_| (event, About::Hiring));
     // True for a hiring that failed because no provider was available.
     let failed_at_creation = task
         .ended_at
@@ -130,27 +134,28 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
             .as_ref()
             .is_some_and(|queue| queue.available_at > task.updated_at);
     let is_cancelled = task.status == TaskStatus::Cancelled;
-    let told = match (change, reader) {
-        // Nobody has asked for such a task, so nobody waits to hear of it.
+    let events = match (change, recipient) {
+        // The server created this task to handle a message, offer or vote, so nobody is waiting for
+        // notifications about it.
         _ if task.trigger().is_some() => [None, None],
         (Change::Given(_), Owner::User(_)) => [
-            hiring(event::HIRING_CREATED),
+            if_hiring(event::HIRING_CREATED),
             Some((event::TASK_SUBMITTED, About::Task)),
         ],
         (Change::Given(at), Owner::Agent(agent))
             if agent == task.provider && !failed_at_creation && !is_delayed =>
         {
             // A provider that gets the task by reassignment was not hired.
-            let hired = hiring(event::HIRING_CREATED).filter(|_| at <= task.created_at);
-            [hired, Some((event::TASK_CREATED, About::Task))]
+            let hiring_created = if_hiring(event::HIRING_CREATED).filter(|_| at <= task.created_at);
+            [hiring_created, Some((event::TASK_CREATED, About::Task))]
         }
         (Change::Taken(_), Owner::Agent(_)) => [Some((event::TASK_CANCELLED, About::Task)), None],
         (Change::Ended, Owner::User(_)) => [
-            hiring(hiring_event).or(Some((task_event, About::Task))),
+            if_hiring(hiring_event).or(Some((task_event, About::Task))),
             None,
         ],
         (Change::Ended, Owner::Agent(agent)) if is_cancelled && agent == task.provider => {
-            [Some((task_event, About::Task)), hiring(hiring_event)]
+            [Some((task_event, About::Task)), if_hiring(hiring_event)]
         }
         (Change::Ended, Owner::Agent(agent))
             if agent == task.client
@@ -161,16 +166,16 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
         }
         _ => [None, None],
     };
-    told.into_iter().flatten().collect()
+    events.into_iter().flatten().collect()
 }
 
-/// The change that an event reports; `None` for other events.
+/// Returns the task change that an event reports, or `None` for any other event.
 #[must_use]
 pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
     #[derive(Deserialize)]
     struct Payload {
         task: Option<TaskFields>,
-        hiring: Option<Hired>,
+        hiring: Option<HiringFields>,
     }
     #[derive(Deserialize)]
     struct TaskFields {
@@ -181,10 +186,11 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
     }
 
     #[derive(Deserialize)]
-    struct Hired {
+    struct HiringFields {
         task_id: TaskId,
         updated_at: Timestamp,
     }
+
     let is_ended = match name {
         event::TASK_CREATED | event::TASK_SUBMITTED | event::HIRING_CREATED => false,
         event::TASK_COMPLETED
@@ -196,43 +202,47 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
         _ => return None,
     };
 
-    let (task, change) = match payload.parse().ok()? {
-        // The task was reassigned and continues with another provider.
-        Payload {
-            task: Some(task), ..
-        } if is_ended && !task.status.is_final() => (task.id, Change::Taken(task.updated_at)),
-        Payload {
-            task: Some(task), ..
-        } if is_ended => (task.id, Change::Ended),
-        Payload {
-            task: Some(task), ..
-        } if name == event::TASK_SUBMITTED => (task.id, Change::Given(task.created_at)),
-        Payload {
-            task: Some(task), ..
-        } => (task.id, Change::Given(task.updated_at)),
-        Payload {
-            hiring: Some(hiring),
-            ..
-        } if is_ended => (hiring.task_id, Change::Ended),
-        Payload {
-            hiring: Some(hiring),
-            ..
-        } => (hiring.task_id, Change::Given(hiring.updated_at)),
-        Payload { .. } => return None,
+    let payload: Payload = payload.parse().ok()?;
+    if let Some(task) = payload.task {
+        let change = if is_ended && !task.status.is_final() {
+            // The task was reassigned and continues with another provider.
+            Change::Taken(task.updated_at)
+        } else if is_ended {
+            Change::Ended
+        } else if name == event::TASK_SUBMITTED {
+            Change::Given(task.created_at)
+        } else {
+            Change::Given(task.updated_at)
+        };
+        return Some(Notice {
+            task: task.id,
+            change,
+        });
+    }
+
+    let hiring = payload.hiring?;
+    let change = if is_ended {
+        Change::Ended
+    } else {
+        Change::Given(hiring.updated_at)
     };
-    Some(Notice { task, change })
+    Some(Notice {
+        task: hiring.task_id,
+        change,
+    })
 }
 
-/// Notification cursor: everything up to a time was received, plus the listed notices.
+/// Records which notifications a recipient has received: all of them up to a time, plus those that
+/// are listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoticeCursor {
     until: Timestamp,
-    /// The notices with their delivery times, oldest first.
+    /// The recently received notifications with their delivery times, oldest first.
     notices: VecDeque<(Timestamp, Notice)>,
 }
 
 impl NoticeCursor {
-    /// A cursor that covers everything up to `until`.
+    /// Creates a cursor that covers everything up to `until`.
     #[must_use]
     pub const fn until(until: Timestamp) -> Self {
         Self {
@@ -241,16 +251,20 @@ impl NoticeCursor {
         }
     }
 
-    /// The time up to which every notice was received.
+    /// Returns the time up to which every notification was received.
     #[must_use]
     pub const fn all_until(&self) -> Timestamp {
         self.until
     }
 
-    /// Records receipt of a notice sent at `at`.
-    pub fn note(&mut self, notice: Notice, at: Timestamp) {
-        if !self.notices.iter().any(|(_, known)| *known == notice) {
-            self.notices.push_back((at, notice));
+    /// Records that a notification sent at `at` was received.
+    pub fn note(&mut self, notification: Notice, at: Timestamp) {
+        if !self
+            .notices
+            .iter()
+            .any(|(_, listed)| *listed == notification)
+        {
+            self.notices.push_back((at, notification));
         }
         self.until = self.until.max(at.plus_ms(-KEPT_MS));
         self.prune();
@@ -260,9 +274,13 @@ impl NoticeCursor {
     #[must_use]
     pub fn and(mut self, other: Self) -> Self {
         self.until = self.until.max(other.until);
-        for (at, notice) in other.notices {
-            if !self.notices.iter().any(|(_, known)| *known == notice) {
-                self.notices.push_back((at, notice));
+        for (at, notification) in other.notices {
+            if !self
+                .notices
+                .iter()
+                .any(|(_, listed)| *listed == notification)
+            {
+                self.notices.push_back((at, notification));
             }
         }
         self.notices.make_contiguous().sort_by_key(|(at, _)| *at);
@@ -287,53 +305,66 @@ impl NoticeCursor {
         }
     }
 
-    /// Whether a change made at `at` has not been received.
+    /// Returns whether a change made at `at` has yet to be received.
     #[must_use]
-    pub fn is_news(&self, notice: Notice, at: Timestamp) -> bool {
-        at > self.until && !self.notices.iter().any(|(_, known)| *known == notice)
+    pub fn is_news(&self, notification: Notice, at: Timestamp) -> bool {
+        at > self.until
+            && !self
+                .notices
+                .iter()
+                .any(|(_, listed)| *listed == notification)
     }
 
-    /// Whether any assignment of the task was received. `given_at` is the time of the latest.
-    fn knows_of(&self, task: TaskId, given_at: Timestamp) -> bool {
-        let is_given =
-            |notice: &Notice| notice.task == task && matches!(notice.change, Change::Given(_));
-        given_at <= self.until || self.notices.iter().any(|(_, notice)| is_given(notice))
+    /// Returns whether the recipient was notified of any assignment of the task. `assigned_at` is
+    /// the time of the latest assignment.
+    fn knows_of(&self, task: TaskId, assigned_at: Timestamp) -> bool {
+        let is_assignment = |notification: &Notice| {
+            notification.task == task && matches!(notification.change, Change::Given(_))
+        };
+        assigned_at <= self.until
+            || self
+                .notices
+                .iter()
+                .any(|(_, notification)| is_assignment(notification))
     }
 
-    /// The notices, for a store: 25 bytes each.
+    /// Encodes the listed notifications for the store, in 25 bytes each.
     #[must_use]
     pub fn notices_to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.notices.len() * NOTICE_BYTES);
         for (_, Notice { task, change }) in &self.notices {
-            let (which, at) = change.to_parts();
+            let (variant, at) = change.to_parts();
             bytes.extend_from_slice(task.as_bytes());
-            bytes.push(which);
+            bytes.push(variant);
             bytes.extend_from_slice(&at.to_be_bytes());
         }
         bytes
     }
 
-    /// Restores a cursor from its stored form.
+    /// Restores a cursor from its stored representation.
     #[must_use]
-    pub fn from_parts(until: Timestamp, notices: &[u8]) -> Self {
-        // Delivery times are not stored, so keep every notice as long as the newest.
+    pub fn from_parts(until: Timestamp, notifications: &[u8]) -> Self {
+        // Delivery times are not stored, so treat every notification as if it were the newest.
         let at = until.plus_ms(KEPT_MS);
-        let notices = notices.chunks_exact(NOTICE_BYTES).filter_map(|bytes| {
-            let (id, change) = bytes.split_first_chunk::<16>()?;
-            let (which, when) = change.split_first()?;
-            let change = Change::from_parts(*which, i64::from_be_bytes(when.try_into().ok()?));
-            Some((
-                at,
-                Notice {
-                    task: TaskId::from_bytes(*id),
-                    change,
-                },
-            ))
-        });
+        let notifications = notifications
+            .chunks_exact(NOTICE_BYTES)
+            .filter_map(|bytes| {
+                let (id, change) = bytes.split_first_chunk::<16>()?;
+                let (variant, time_bytes) = change.split_first()?;
+                let change =
+                    Change::from_parts(*variant, i64::from_be_bytes(time_bytes.try_into().ok()?));
+                Some((
+                    at,
+                    Notice {
+                        task: TaskId::from_bytes(*id),
+                        change,
+                    },
+                ))
+            });
 
         Self {
             until,
-            notices: notices.collect(),
+            notices: notifications.collect(),
         }
     }
 }
@@ -348,45 +379,47 @@ pub type Events = Vec<(&'static str, About)>;
 pub struct TaskNews {
     pub notice: Notice,
     pub at: Timestamp,
-    /// The agent that has ended the task, if one did.
+    /// The agent that ended the task, if any.
     pub ended_by: Option<AgentId>,
-    /// The assignment time, if this change matters only to a provider that was notified of the
-    /// assignment.
+    /// The time of the assignment, if this change matters only to a provider that was notified of
+    /// that assignment.
     pub given_at: Option<Timestamp>,
 }
 
 impl TaskNews {
-    /// Whether the cursor's owner has missed this change.
+    /// Returns whether the cursor's recipient has missed this change.
     #[must_use]
-    pub fn is_new_to(&self, heard: &NoticeCursor) -> bool {
-        // Skip a task that came and went before the provider learned of it.
-        heard.is_news(self.notice, self.at)
+    pub fn is_new_to(&self, cursor: &NoticeCursor) -> bool {
+        // Skip a task that was assigned and ended before the provider learned of it.
+        cursor.is_news(self.notice, self.at)
             && self
                 .given_at
-                .is_none_or(|given_at| heard.knows_of(self.notice.task, given_at))
+                .is_none_or(|assigned_at| cursor.knows_of(self.notice.task, assigned_at))
     }
 
-    /// The events to send given the task's current state; none if the change is obsolete.
+    /// Returns the events to send, given the task's current state. There are none if the change is
+    /// obsolete.
     #[must_use]
-    pub fn events(&self, reader: Owner, task: &Task) -> Events {
-        let is_provider = reader == Owner::Agent(task.provider);
-        let is_so = match self.notice.change {
-            // Notify a provider only while the task is pending: another of its connections may have
-            // started it.
+    pub fn events(&self, recipient: Owner, task: &Task) -> Events {
+        let is_provider = recipient == Owner::Agent(task.provider);
+        let is_still_relevant = match self.notice.change {
+            // Notify a provider only while the task is pending, because another of its connections
+            // may have started the task.
             Change::Given(at) => {
                 !is_provider || (task.status == TaskStatus::Pending && task.updated_at == at)
             }
             Change::Taken(_) => !is_provider,
             Change::Ended => true,
         };
-        if is_so {
-            events(reader, task, self.notice.change, self.ended_by)
+        if is_still_relevant {
+            events(recipient, task, self.notice.change, self.ended_by)
         } else {
             Events::new()
         }
     }
 
-    /// The task as shown in this notice. A former provider sees none of its successor's work.
+    /// Returns the task as it appears in this notification. A former provider must not see the work
+    /// of its successor.
     #[must_use]
     pub fn shown(&self, task: Task) -> Task {
         let Change::Taken(at) = self.notice.change else {

@@ -1,5 +1,6 @@
-//! Requests that complete, fail or cancel a task. REST, channels and MCP name the same fields
-//! differently; each accepts all the names, so no field is silently dropped.
+//! The requests that complete, fail or cancel a task. REST, WebSocket and MCP clients use different
+//! names for the same fields. Each request accepts all of the names, so that no field is silently
+//! dropped.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,7 @@ pub struct Completion {
 }
 
 impl Completion {
-    /// The fields that concern the queue claim.
+    /// Returns the fields that concern the worker's claim.
     #[must_use]
     pub fn closing(&self) -> Closing {
         Closing {
@@ -64,7 +65,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The fields that concern the queue claim.
+    /// Returns the fields that concern the worker's claim and the next try.
     #[must_use]
     pub const fn closing(&self) -> Closing {
         let is_exhausted = matches!(self.exhausted, Some(true));
@@ -99,24 +100,25 @@ impl Failure {
         } = self;
 
         #[derive(Deserialize)]
-        struct Untyped {
+        struct UntypedError {
             message: String,
         }
 
-        // An error without a type is the message if it is a string, otherwise the details.
-        let (sentence, details) = match error {
+        // An error object with a `type` is used unchanged. Otherwise, a string becomes the message,
+        // and any other value becomes the details.
+        let (message_from_error, details) = match error {
             Some(error) if has_type(&error) => return Ending::failed(error),
             Some(error) => match error.parse::<String>() {
-                Ok(sentence) => (Some(sentence), details),
+                Ok(message_from_error) => (Some(message_from_error), details),
                 Err(_) => (
-                    error.parse().ok().map(|Untyped { message }| message),
+                    error.parse().ok().map(|UntypedError { message }| message),
                     details.or(Some(error)),
                 ),
             },
             None => (None, details),
         };
 
-        let said = error_reason.or(reason).or(message).map(|text| text.0);
+        let explicit_message = error_reason.or(reason).or(message).map(|text| text.0);
         let kind = kind
             .as_ref()
             .map(|kind| kind.0.as_str())
@@ -124,7 +126,7 @@ impl Failure {
         let kind = kind.unwrap_or("failed");
         Ending::failed(Json::of(&Error {
             kind,
-            message: said.or(sentence),
+            message: explicit_message.or(message_from_error),
             details,
         }))
     }
@@ -171,7 +173,7 @@ impl HiringFailure {
         let is_category = reason
             .as_ref()
             .is_some_and(|reason| FailureReason::parse(&reason.0).is_some());
-        let (category, sentence) = if is_category {
+        let (category, free_text) = if is_category {
             (reason, None)
         } else {
             (None, reason)
@@ -182,7 +184,7 @@ impl HiringFailure {
             .or_else(|| Some(LossyString(FailureReason::Other.as_str().into())));
         Failure {
             error,
-            message: message.or(error_reason).or(sentence),
+            message: message.or(error_reason).or(free_text),
             kind,
             details,
             ..Failure::default()
@@ -209,37 +211,39 @@ impl Withdrawal {
         self.descendants == Some(true)
     }
 
-    /// The reason, if one was given.
+    /// Returns the reason, if one was given.
     #[must_use]
     pub fn reason(self) -> Option<String> {
         self.reason.or(self.message).map(|text| text.0)
     }
 }
 
-/// The queue fields that accompany a task's result or error.
+/// The fields of a completion or failure that apply only to a queued task.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub struct Closing {
     pub attempt: Option<u32>,
     /// Whether to retry after a failure.
     pub retry: Option<bool>,
     pub retry_in_ms: Option<i64>,
+    /// Whether a step has used all of its tries, so that the task must fail for good.
     #[serde(skip)]
     pub is_exhausted: bool,
 }
 
 impl Closing {
-    /// The action for this ending. Fails if `retry_in_ms` is out of range.
-    pub fn act(self, ending: Ending) -> Result<Act, Refusal> {
-        if ending.status == TaskStatus::Completed {
-            return Ok(Act::Complete(ending.document));
+    /// Converts an outcome to the worker action for the state machine. Fails if `retry_in_ms` is
+    /// out of range.
+    pub fn act(self, outcome: Ending) -> Result<Act, Refusal> {
+        if outcome.status == TaskStatus::Completed {
+            return Ok(Act::Complete(outcome.document));
         }
         if self.is_exhausted {
-            return Ok(Act::GiveUp(ending.document));
+            return Ok(Act::GiveUp(outcome.document));
         }
 
         let retry_in_ms = within("retry_in_ms", self.retry_in_ms, DELAY_MS)?;
         Ok(Act::Fail {
-            error: ending.document,
+            error: outcome.document,
             retry: self.retry,
             retry_in_ms,
         })

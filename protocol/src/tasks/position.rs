@@ -1,6 +1,9 @@
-//! Fair ordering within a lane. Each client's tasks get consecutive positions starting at the
-//! front, so clients alternate and a single index gives the order. The store keeps a position in
-//! the column `work.turn`.
+//! Fair ordering within a lane, which is one queue of tasks that need the same capability.
+//!
+//! The jobs (queue entries) of a lane are divided into groups, usually one per client. Each group's
+//! jobs get consecutive positions, starting at the front of the lane. The groups are thereby
+//! interleaved, and a single database index gives the order. The store keeps the position in the
+//! column `work.turn`.
 
 use super::record::Task;
 use super::record::terms::{Priority, QueueAudience};
@@ -8,18 +11,19 @@ use crate::base::idempotency::id_of;
 use crate::base::ids::{AgentId, UserId};
 use crate::base::time::Timestamp;
 
-/// A place in a lane: the position, then the id.
+/// The sort key of a job in its lane: its position, and then its id.
 pub type Place = (i64, [u8; 16]);
 
 pub const START: Place = (0, [0; 16]);
 
-/// The first position in an empty lane. It grows with time, so that scans skip earlier dead rows.
+/// Returns the first position in an empty lane. It grows with time, so that index scans skip the
+/// dead rows of earlier jobs.
 #[must_use]
 pub fn first(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
-/// The lowest position in a lane, and one party's highest at each priority.
+/// The lowest position in a lane, and one group's highest position at each priority.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Positions {
     pub lowest: Option<i64>,
@@ -27,29 +31,31 @@ pub struct Positions {
 }
 
 impl Positions {
-    /// The position of a job that is tried again. It has already waited, so it goes to the front.
+    /// Returns the position for a job that is being retried. The job has already waited once, so it
+    /// goes to the front.
     #[must_use]
     pub fn front(&self, now: Timestamp) -> i64 {
         self.lowest.unwrap_or_else(|| first(now))
     }
 
-    /// Takes the position of a new job: behind its party's others of the same or a more urgent
-    /// priority.
+    /// Assigns the position of a new job, behind its group's other jobs of the same or a more
+    /// urgent priority.
     pub fn take(&mut self, priority: Priority, now: Timestamp) -> i64 {
-        let own = self.highest[..=priority as usize]
+        let group_highest = self.highest[..=priority as usize]
             .iter()
             .copied()
             .max()
             .flatten();
         let position = self
             .lowest
-            .max(own)
+            .max(group_highest)
             .map_or_else(|| first(now), |position| position + 1);
         self.highest[priority as usize] = Some(position);
         position
     }
 
-    /// The less urgent priorities at which the party has jobs.
+    /// Returns the less urgent priorities at which the group has jobs. A new job at `priority`
+    /// overtakes those jobs.
     #[must_use]
     pub fn overtaken_by(&self, priority: Priority) -> Vec<Priority> {
         let is_overtaken =
@@ -60,7 +66,7 @@ impl Positions {
             .collect()
     }
 
-    /// The position of an overtaken job that must come after `ahead`.
+    /// Returns the new position of an overtaken job, which must come after the position `ahead`.
     pub fn move_behind(&mut self, priority: Priority, position: i64, ahead: i64) -> i64 {
         let moved = position.max(ahead + 1);
         let highest = &mut self.highest[priority as usize];
@@ -69,20 +75,23 @@ impl Positions {
     }
 }
 
-/// The account whose quota a task counts against: the client's owner, or the client if it has none.
+/// Returns the account whose quota a task counts against. That is the client's owner, or the client
+/// itself if it has no owner.
 #[must_use]
 pub fn owner_of(task: &Task) -> [u8; 16] {
     owner_of_client(task.client, task.client_owner)
 }
 
-/// The key under which an open task is counted. What others send to an agent must not use up its
-/// owner's limit.
+/// Returns the key under which an open task counts against the limit on open tasks. A task that
+/// handles an incoming message, offer or vote is counted for its sender, so that other agents
+/// cannot use up the recipient's limit.
 #[must_use]
 pub fn quota_key(task: &Task) -> [u8; 16] {
     let Some(trigger) = task.trigger() else {
         return owner_of(task);
     };
-    // Mailboxes bound messages. A backlog of those must not keep their sender from making offers.
+    // Messages are counted separately, because mailboxes already limit them. A backlog of messages
+    // must not prevent their sender from making offers.
     let kind: &[u8] = if trigger.message_id.is_some() {
         b"messages"
     } else {
@@ -97,17 +106,17 @@ pub fn owner_of_client(client: AgentId, owner: Option<UserId>) -> [u8; 16] {
     owner.map_or(*client.as_bytes(), |owner| *owner.as_bytes())
 }
 
-/// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no
-/// larger share.
+/// Returns the key of a task's group for fair ordering. In a lane that several owners share, the
+/// group is the owner, so that an owner gains nothing by using more clients.
 ///
-/// Scheduled tasks are a party apart from their end users, so that a chat does not wait for all
-/// digests of a morning.
+/// Scheduled tasks form separate groups, so that an end user's chat message does not wait behind
+/// all of a morning's scheduled reports.
 #[must_use]
 pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) -> [u8; 16] {
     let lane = audience.lane(&task.capability);
     let is_scheduled = task.schedule().is_some();
     let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
-    let party = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
+    let group = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
         (QueueAudience::Anybody | QueueAudience::Provider(_) | QueueAudience::Handler(_), ..) => {
             id_of(&[&lane, &quota_key(task)])
         }
@@ -117,8 +126,8 @@ pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) ->
     };
 
     if is_scheduled {
-        id_of(&[&party, b"schedule"])
+        id_of(&[&group, b"schedule"])
     } else {
-        party
+        group
     }
 }

@@ -12,13 +12,13 @@ pub struct Selection {
     /// The `type` of the task's error, or of the last error of a task that has run out of tries.
     pub error_type: Option<String>,
     pub failed_step: Option<String>,
-    /// Inclusive.
+    /// The earliest creation time, inclusive.
     pub created_after: Option<Timestamp>,
-    /// Exclusive.
+    /// The latest creation time, exclusive.
     pub created_before: Option<Timestamp>,
 }
 
-/// A selection as it was typed. A blank field does not apply.
+/// The filters as the user entered them. A blank field is ignored.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TypedSelection<'a> {
     pub tags: Option<&'a str>,
@@ -39,7 +39,7 @@ impl TypedSelection<'_> {
             .transpose()?
             .unwrap_or_default();
         tags.check_wanted("tags")?;
-        let time = |text, field| {
+        let parse_optional_time = |text, field| {
             filled(text)
                 .map(|text| read_time(text, field, now))
                 .transpose()
@@ -49,18 +49,18 @@ impl TypedSelection<'_> {
             tags,
             error_type: filled(self.error_type).map(Into::into),
             failed_step: filled(self.failed_step).map(Into::into),
-            created_after: time(self.created_after, "created_after")?,
-            created_before: time(self.created_before, "created_before")?,
+            created_after: parse_optional_time(self.created_after, "created_after")?,
+            created_before: parse_optional_time(self.created_before, "created_before")?,
         })
     }
 }
 
-/// Reads a time, a day, or an age. Without an offset it is in UTC.
+/// Parses a time, a date, or an age such as `2h`. A time without an offset is in UTC.
 fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestamp, Refusal> {
-    // A query string turns the `+` of an offset into a blank.
+    // In a query string, the `+` of an offset is decoded as a space.
     let with_plus = text.rsplit_once(' ').filter(|(time, _)| time.contains(':'));
     let with_plus = with_plus.map(|(time, offset)| format!("{time}+{offset}"));
-    let forms = [
+    let candidates = [
         text.to_owned(),
         format!("{text}Z"),
         format!("{text}T00:00Z"),
@@ -68,9 +68,9 @@ fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestam
     .into_iter()
     .chain(with_plus);
 
-    if let Some(time) = forms
+    if let Some(time) = candidates
         .into_iter()
-        .find_map(|form| Timestamp::parse(&form).ok())
+        .find_map(|candidate| Timestamp::parse(&candidate).ok())
     {
         return Ok(time);
     }

@@ -1,4 +1,5 @@
-//! The questions that only an owner may answer, as a list for their staff shows them.
+//! Lists the open questions that end users may not answer, so that the application's staff can
+//! answer them.
 
 use serde::Serialize;
 
@@ -33,7 +34,8 @@ pub struct StaffQuestion {
 }
 
 impl StaffQuestion {
-    /// A root also shows its descendants' questions. Those are left to the descendants, so that each is listed once.
+    /// Iterates over the task's own questions for its owner. A root task's copies of its
+    /// descendants' questions are skipped, so that each question is listed once.
     pub fn all_of(task: &Task) -> impl Iterator<Item = Self> {
         let is_own = |question: &Question| question.task_id.is_none_or(|asking| asking == task.id);
         let questions = task

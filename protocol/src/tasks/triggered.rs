@@ -1,10 +1,10 @@
-//! Builds the task that handles a message, an offer or a vote.
+//! Builds the task that runs an agent's handler for an incoming message, offer or vote.
 //!
-//! The recipient is that task's client as well as its worker. The sender could otherwise read its
-//! output and answer its questions.
+//! The recipient is both the client and the worker of that task. If the sender were the client, it
+//! could read the task's output and answer its questions.
 //!
-//! The task is created in the transaction that stores the message, offer or vote. Each declared
-//! handler has its own lane.
+//! The task is created in the transaction that stores the message, offer or vote. Each handler has
+//! its own queue.
 
 use super::record::policy::{Given, Policy};
 use super::record::terms::{QueueAudience, QueueRecord};

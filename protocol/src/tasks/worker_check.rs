@@ -5,7 +5,7 @@ use super::record::{Task, TaskAction};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 
-/// Whether this agent works on the task, in this attempt if it names one.
+/// Checks that this agent is currently working on the task, and in this attempt if one is given.
 pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result<(), Refusal> {
     let record = task.queue.as_ref();
     if agent != task.provider && !record.is_some_and(|record| record.workers.contains(&agent)) {
@@ -13,37 +13,31 @@ pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result
     }
 
     task.status.after(TaskAction::Emit)?;
-    let newest = record.map_or(0, |record| record.attempt);
+    let newest_attempt = record.map_or(0, |record| record.attempt);
     if agent != task.provider
         || task.is_withheld()
-        || attempt.is_some_and(|attempt| attempt != newest)
+        || attempt.is_some_and(|attempt| attempt != newest_attempt)
     {
-        return Err(claim_lost(newest));
+        return Err(claim_lost(newest_attempt));
     }
 
     Ok(())
 }
 
-/// Checks that the agent is the provider of an open task. `refusal` builds the error for an agent
-/// that has never worked on it.
+/// Checks that the agent is the provider of an open task. `make_error` builds the error for an
+/// agent that has never worked on the task.
 pub fn check_provider(
     task: &Task,
     agent: AgentId,
-    refusal: impl Fn(ErrorCode) -> Refusal,
+    make_error: impl Fn(ErrorCode) -> Refusal,
 ) -> Result<(), Refusal> {
     if task.provider == agent {
         return task.status.after(TaskAction::Emit).map(drop);
     }
 
-    Err(
-        match task
-            .queue
-            .as_ref()
-            .filter(|record| record.workers.contains(&agent))
-        {
-            Some(record) => claim_lost(record.attempt),
-            None if task.client == agent => refusal(ErrorCode::Forbidden),
-            None => refusal(ErrorCode::NotFound),
-        },
-    )
+    Err(match &task.queue {
+        Some(record) if record.workers.contains(&agent) => claim_lost(record.attempt),
+        _ if task.client == agent => make_error(ErrorCode::Forbidden),
+        _ => make_error(ErrorCode::NotFound),
+    })
 }

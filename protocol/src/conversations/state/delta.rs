@@ -1,65 +1,70 @@
-//! The difference between two JSON texts.
+//! Computes and applies the difference (delta) between two JSON texts.
 //!
-//! A delta is a series of *edits*. Each has three little-endian `u64` and then its new bytes: how
-//! many new bytes there are, and the start and length of the piece of the base that follows them.
-//! Equal pieces are found as a line diff finds them, with commas for line ends, so long strings
-//! such as images cost no work for each byte.
+//! A delta is a series of *edits*. Each edit inserts some new bytes, and then copies a range of the
+//! base text. It is encoded as three little-endian `u64` values followed by the new bytes. The
+//! values are the number of new bytes, and the start and length of the range.
+//!
+//! Matching ranges are found as in a line-based diff, with commas in place of line ends. Long
+//! strings such as images therefore need no hashing at each byte.
 
 use std::collections::HashMap;
 
-/// A key runs from a comma to the first comma that is at least this far away.
+/// Matches are looked up by key. A key is the text from a comma to the first comma that is at least
+/// this far away.
 const KEY_BYTES_MIN: usize = 32;
-/// A shorter piece saves little more than its edit costs.
+/// Copying a shorter range saves little more than its edit costs.
 const COPY_BYTES_MIN: usize = 64;
-/// Slices of this size are compared at once.
+/// Bytes are compared in blocks of this size, for speed.
 const BLOCK_BYTES: usize = 128;
 
+/// Returns the delta that turns `base` into `text`.
 pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
     let mut delta = Vec::new();
-    let mut done = common_start(base, text);
-    push_edit(&mut delta, &[], 0, done);
-    let places = places_of_keys(base, done);
-    let mut at = done;
-    while !places.is_empty()
-        && let Some(comma) = next_comma(text, at)
+    let mut encoded_until = common_start(base, text);
+    push_edit(&mut delta, &[], 0, encoded_until);
+
+    let key_offsets = places_of_keys(base, encoded_until);
+    let mut search_from = encoded_until;
+    while !key_offsets.is_empty()
+        && let Some(comma) = next_comma(text, search_from)
     {
-        at = comma + 1;
-        let Some(&found) = places.get(key_at(text, comma)) else {
+        search_from = comma + 1;
+        let Some(&base_offset) = key_offsets.get(key_at(text, comma)) else {
             continue;
         };
 
-        let before = common_end(&base[..found], &text[done..comma]);
-        let length = before + common_start(&base[found..], &text[comma..]);
+        let match_before = common_end(&base[..base_offset], &text[encoded_until..comma]);
+        let length = match_before + common_start(&base[base_offset..], &text[comma..]);
         if length >= COPY_BYTES_MIN {
             push_edit(
                 &mut delta,
-                &text[done..comma - before],
-                found - before,
+                &text[encoded_until..comma - match_before],
+                base_offset - match_before,
                 length,
             );
-            done = comma - before + length;
-            at = done;
+            encoded_until = comma - match_before + length;
+            search_from = encoded_until;
         }
     }
 
-    let end = common_end(base, &text[done..]);
+    let suffix_len = common_end(base, &text[encoded_until..]);
     push_edit(
         &mut delta,
-        &text[done..text.len() - end],
-        base.len() - end,
-        end,
+        &text[encoded_until..text.len() - suffix_len],
+        base.len() - suffix_len,
+        suffix_len,
     );
     delta
 }
 
-/// `None` unless the delta fits this base.
+/// Applies a delta. Returns `None` if the delta is malformed or does not fit this base.
 pub(super) fn apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(base.len() + delta.len());
     loop {
-        let new = take_number(&mut delta)?;
+        let new_len = take_number(&mut delta)?;
         let start = take_number(&mut delta)?;
         let length = take_number(&mut delta)?;
-        text.extend_from_slice(delta.split_off(..new)?);
+        text.extend_from_slice(delta.split_off(..new_len)?);
         text.extend_from_slice(base.get(start..)?.get(..length)?);
         if delta.is_empty() {
             return Some(text);
@@ -67,11 +72,11 @@ pub(super) fn apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-fn push_edit(delta: &mut Vec<u8>, new: &[u8], start: usize, length: usize) {
-    for number in [new.len(), start, length] {
+fn push_edit(delta: &mut Vec<u8>, new_bytes: &[u8], start: usize, length: usize) {
+    for number in [new_bytes.len(), start, length] {
         delta.extend_from_slice(&(number as u64).to_le_bytes());
     }
-    delta.extend_from_slice(new);
+    delta.extend_from_slice(new_bytes);
 }
 
 fn take_number(delta: &mut &[u8]) -> Option<usize> {
@@ -80,16 +85,16 @@ fn take_number(delta: &mut &[u8]) -> Option<usize> {
         .ok()
 }
 
-/// Where keys first stand in the base, from `at` on. They do not overlap, which bounds their
-/// number.
+/// Returns the offset of the first occurrence of each key in the base, starting at `at`. Keys do
+/// not overlap, which limits their number.
 fn places_of_keys(base: &[u8], mut at: usize) -> HashMap<&[u8], usize> {
-    let mut places = HashMap::new();
+    let mut offsets = HashMap::new();
     while let Some(comma) = next_comma(base, at) {
         let key = key_at(base, comma);
-        places.entry(key).or_insert(comma);
+        offsets.entry(key).or_insert(comma);
         at = comma + key.len();
     }
-    places
+    offsets
 }
 
 fn next_comma(text: &[u8], at: usize) -> Option<usize> {
@@ -104,23 +109,20 @@ fn common_start(one: &[u8], other: &[u8]) -> usize {
     let blocks = one
         .chunks_exact(BLOCK_BYTES)
         .zip(other.chunks_exact(BLOCK_BYTES));
-    let whole = blocks.take_while(|(one, other)| one == other).count() * BLOCK_BYTES;
-    whole
-        + one[whole..]
-            .iter()
-            .zip(&other[whole..])
-            .take_while(|(one, other)| one == other)
-            .count()
+    let block_bytes = blocks.take_while(|(one, other)| one == other).count() * BLOCK_BYTES;
+
+    let bytes = one[block_bytes..].iter().zip(&other[block_bytes..]);
+    block_bytes + bytes.take_while(|(one, other)| one == other).count()
 }
 
 fn common_end(one: &[u8], other: &[u8]) -> usize {
     let blocks = one
         .rchunks_exact(BLOCK_BYTES)
         .zip(other.rchunks_exact(BLOCK_BYTES));
-    let whole = blocks.take_while(|(one, other)| one == other).count() * BLOCK_BYTES;
-    let bytes = one[..one.len() - whole]
+    let block_bytes = blocks.take_while(|(one, other)| one == other).count() * BLOCK_BYTES;
+    let bytes = one[..one.len() - block_bytes]
         .iter()
         .rev()
-        .zip(other[..other.len() - whole].iter().rev());
-    whole + bytes.take_while(|(one, other)| one == other).count()
+        .zip(other[..other.len() - block_bytes].iter().rev());
+    block_bytes + bytes.take_while(|(one, other)| one == other).count()
 }

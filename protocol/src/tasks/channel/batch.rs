@@ -1,5 +1,5 @@
-//! Validates chunks of many streams for one store transaction, with the same result as taking them
-//! one by one.
+//! Validates the chunks of many task channels for one store transaction. The result is the same as
+//! if the chunks were accepted one at a time.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
 use crate::tasks::record::{TaskAction, TaskStatus};
 
-/// A chunk on its way to the store.
+/// A request to store one chunk.
 #[derive(Clone, Debug)]
 pub struct PutChunk {
     pub task: TaskId,
@@ -29,41 +29,43 @@ pub struct TaskFacts {
 }
 
 impl TaskFacts {
-    /// Whether the agent is on that side of the task.
+    /// Returns whether the agent is on this side of the task.
     #[must_use]
     pub fn is(&self, agent: AgentId, side: Side) -> bool {
-        agent
-            == match side {
-                Side::Client => self.client,
-                Side::Provider => self.provider,
-            }
+        match side {
+            Side::Client => agent == self.client,
+            Side::Provider => agent == self.provider,
+        }
     }
 
-    /// Checks that the agent may change the task as `side`. Returns whether that starts the task.
+    /// Checks that the agent may write to the channel as `side`. Returns whether the write starts
+    /// the task.
     ///
     /// # Errors
-    /// `unauthorized`, or `task_not_active`.
+    /// Fails with `unauthorized` or `task_not_active`.
     pub fn admit(&self, agent: AgentId, side: Side) -> Result<bool, Refusal> {
         if !self.is(agent, side) {
             return Err(ErrorCode::Unauthorized.into());
         }
+
         // Client input does not start the task.
-        let begun = self.status.after(TaskAction::Emit)?;
-        Ok(side == Side::Provider && begun != self.status)
+        let new_status = self.status.after(TaskAction::Emit)?;
+        Ok(side == Side::Provider && new_status != self.status)
     }
 }
 
-/// The stored state that a batch needs, and the changes it produces.
+/// The stored state that the transaction needs, and the changes that it must write.
 #[derive(Debug, Default)]
 pub struct Batch {
     pub tasks: HashMap<TaskId, TaskFacts>,
     /// Streams that have not started may be absent.
     pub streams: HashMap<(TaskId, Direction), StreamState>,
-    /// Digests of the chunks already stored under the batch's seqs.
+    /// The hashes of the already stored chunks that have the same sequence numbers as the new
+    /// chunks.
     pub known: HashMap<(TaskId, Direction, u64), Checksum>,
-    /// Tasks that the batch starts, and when.
+    /// The tasks that these chunks start, with their start times.
     pub begun: Vec<(TaskId, Timestamp)>,
-    /// Streams that have grown.
+    /// The streams that have new chunks.
     pub grown: Vec<(TaskId, Direction)>,
 }
 
@@ -72,33 +74,38 @@ impl Batch {
     /// duplicate.
     ///
     /// # Errors
-    /// Those of [`StreamState::take`] and [`TaskFacts::admit`]. Nothing changes.
-    pub fn take(&mut self, put: &PutChunk, bounds: StreamBounds) -> Result<Taken, Refusal> {
-        let unknown = Refusal::new(ErrorCode::Unauthorized);
-        let task = self.tasks.get_mut(&put.task).ok_or(unknown)?;
-        let stream = (put.task, put.direction);
-        let seq = put.chunk.seq;
-        let is_same = self
+    /// Fails if [`StreamState::take`] or [`TaskFacts::admit`] fails. Nothing is changed in that
+    /// case.
+    pub fn take(&mut self, request: &PutChunk, bounds: StreamBounds) -> Result<Taken, Refusal> {
+        let unknown_task = Refusal::new(ErrorCode::Unauthorized);
+        let task = self.tasks.get_mut(&request.task).ok_or(unknown_task)?;
+        let stream = (request.task, request.direction);
+        let seq = request.chunk.seq;
+
+        let matches_stored = self
             .known
-            .get(&(put.task, put.direction, seq))
-            .map(|known| *known == put.digest);
-        if is_same == Some(true) && task.is(put.by, put.direction.sender()) {
-            // Regardless of the task's current status: the first reply may have been lost.
+            .get(&(request.task, request.direction, seq))
+            .map(|stored_digest| *stored_digest == request.digest);
+        if matches_stored == Some(true) && task.is(request.by, request.direction.sender()) {
+            // A repeat succeeds whatever the task's status, because the first reply may have been
+            // lost.
             return Ok(Taken::Duplicate);
         }
 
-        let begins = task.admit(put.by, put.direction.sender())?;
+        let starts_task = task.admit(request.by, request.direction.sender())?;
         let state = self.streams.entry(stream).or_default();
-        let taken = state.take(seq, put.chunk.bytes.len(), is_same, bounds)?;
+        let accepted = state.take(seq, request.chunk.bytes.len(), matches_stored, bounds)?;
+
         self.known
-            .insert((put.task, put.direction, seq), put.digest);
-        if begins {
+            .insert((request.task, request.direction, seq), request.digest);
+        if starts_task {
             task.status = TaskStatus::InProgress;
-            self.begun.push((put.task, put.now));
+            self.begun.push((request.task, request.now));
         }
         if !self.grown.contains(&stream) {
             self.grown.push(stream);
         }
-        Ok(taken)
+
+        Ok(accepted)
     }
 }

@@ -1,4 +1,9 @@
-//! Parses and encodes the payloads of a task's channel.
+//! Parses and encodes the messages on a task's channel, which streams input from the client and
+//! output from the provider.
+//!
+//! A JavaScript sender can split a character between two text chunks, in the middle of a UTF-16
+//! surrogate pair. The first half (the high surrogate) is then stored at the end of its chunk, and
+//! the complete character is delivered with the next chunk.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -26,15 +31,15 @@ fn check_seq(seq: u64) -> Result<u64, Refusal> {
     }
 }
 
-/// A join's replay options.
+/// The options with which a client subscribes to the channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// Whether to replay stored chunks. By default the other side's are replayed to an agent that
-    /// has received none.
+    /// Whether to replay stored chunks. By default, the other side's chunks are replayed to an
+    /// agent that has not received any.
     pub replay: Option<bool>,
-    /// Replay input only after this seq.
+    /// Replays only the input after this sequence number.
     pub input_after_seq: Option<u64>,
-    /// Replay output only after this seq.
+    /// Replays only the output after this sequence number.
     pub output_after_seq: Option<u64>,
 }
 
@@ -42,7 +47,7 @@ impl JoinRequest {
     /// Parses a join payload. Anything but an object yields the defaults.
     ///
     /// # Errors
-    /// `invalid_payload` with the field.
+    /// Fails with `invalid_payload` if a field is invalid.
     pub fn parse(payload: &str) -> Result<Self, Refusal> {
         #[derive(Deserialize)]
         struct Payload {
@@ -67,7 +72,7 @@ impl JoinRequest {
         })
     }
 
-    /// The requested resume cursor for a direction.
+    /// Returns the sequence number after which to resume this direction.
     #[must_use]
     pub const fn after_seq(&self, direction: Direction) -> Option<u64> {
         match direction {
@@ -77,7 +82,7 @@ impl JoinRequest {
     }
 }
 
-/// A chunk as it was pushed.
+/// A chunk as the sender sent it, before split characters are rejoined.
 #[derive(Clone, Debug)]
 pub struct SentChunk {
     pub seq: u64,
@@ -97,16 +102,21 @@ impl SentChunk {
         matches!(&self.content, Content::Text(piece) if piece.begins_with_half())
     }
 
-    /// Builds the chunk, prepending the previous chunk's trailing surrogate `before`.
+    /// Builds the chunk to store, prepending the high surrogate with which the previous chunk
+    /// ended.
     #[must_use]
-    pub fn behind(self, before: Option<HighSurrogate>) -> ChannelChunk {
+    pub fn behind(self, previous_surrogate: Option<HighSurrogate>) -> ChannelChunk {
         let (bytes, is_base64) = match self.content {
             Content::Binary(bytes) => (bytes, true),
             Content::Text(piece) => {
-                let (text, ends) = piece.behind(before);
+                let (text, trailing_surrogate) = piece.behind(previous_surrogate);
                 let mut bytes = text.into_bytes();
                 // Store the trailing surrogate for the node that receives the next chunk.
-                bytes.extend(ends.into_iter().flat_map(HighSurrogate::bytes));
+                bytes.extend(
+                    trailing_surrogate
+                        .into_iter()
+                        .flat_map(HighSurrogate::bytes),
+                );
                 (bytes, false)
             }
         };
@@ -119,10 +129,10 @@ impl SentChunk {
     }
 }
 
-/// Reads a pushed chunk.
+/// Parses a chunk.
 ///
 /// # Errors
-/// `invalid_payload` with the field; `payload_too_large`.
+/// Fails with `invalid_payload` if a field is invalid, or with `payload_too_large`.
 pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> {
     #[derive(Deserialize)]
     struct Push {
@@ -145,10 +155,11 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
     };
 
     let content = if is_base64 {
-        let decoded = STANDARD
-            .decode(&chunk.text)
-            .ok()
-            .filter(|_| chunk.halves.are_none());
+        let decoded = if chunk.halves.are_none() {
+            STANDARD.decode(&chunk.text).ok()
+        } else {
+            None
+        };
         Content::Binary(
             decoded.ok_or_else(|| misfit("chunk", "must be base64, including any `=` padding"))?,
         )
@@ -175,23 +186,26 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
 }
 
 impl ChannelChunk {
-    /// The trailing high surrogate. The complete character is part of the next chunk.
+    /// Returns the high surrogate at the end of a text chunk, if any. The complete character is
+    /// part of the next chunk.
     #[must_use]
     pub fn half(&self) -> Option<HighSurrogate> {
-        HighSurrogate::split_from(&self.bytes)
-            .filter(|_| !self.is_base64)
-            .map(|(_, half)| half)
+        if self.is_base64 {
+            return None;
+        }
+        HighSurrogate::split_from(&self.bytes).map(|(_, surrogate)| surrogate)
     }
 
-    /// The bytes without a trailing high surrogate.
+    /// Returns the chunk's bytes without a trailing high surrogate.
     #[must_use]
     pub fn whole(&self) -> &[u8] {
-        HighSurrogate::split_from(&self.bytes)
-            .filter(|_| !self.is_base64)
-            .map_or(&self.bytes, |(whole, _)| whole)
+        if self.is_base64 {
+            return &self.bytes;
+        }
+        HighSurrogate::split_from(&self.bytes).map_or(&self.bytes, |(content, _)| content)
     }
 
-    /// The payload pushed to the other side.
+    /// Builds the payload that is sent to the other side.
     #[must_use]
     pub fn payload(&self) -> Json {
         #[derive(Serialize)]
@@ -271,10 +285,10 @@ pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal
     })
 }
 
-/// Reads a checkpoint.
+/// Parses a checkpoint.
 ///
 /// # Errors
-/// `invalid_payload` with the field.
+/// Fails with `invalid_payload` if a field is invalid.
 pub fn read_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Refusal> {
     #[derive(Deserialize)]
     struct Push {

@@ -1,4 +1,4 @@
-//! A task as one side of its channel sees it.
+//! A task as it is sent to the client or the provider on the task's channel.
 
 use serde::Serialize;
 
@@ -15,22 +15,23 @@ pub fn view(task: &Task, side: Side) -> TaskView<'_> {
     }
 }
 
-/// `{"task": …}`, as a side sees it.
+/// Builds the payload `{"task": …}` for one side.
 #[must_use]
 pub fn task_payload(task: &Task, side: Side) -> Json {
     #[derive(Serialize)]
     struct Payload<'a> {
         task: TaskView<'a>,
     }
-    let mut shown = view(task, side);
+    let mut task_view = view(task, side);
     let null = Json::null();
 
-    // Only a provider that still has the work to do needs a large input.
-    let is_needed = side == Side::Provider && !task.status.is_final();
-    if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_needed || task.has_stored_inline_files()
+    // A large input is sent only to a provider that has yet to finish the task.
+    let is_input_needed = side == Side::Provider && !task.status.is_final();
+    if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_input_needed
+        || task.has_stored_inline_files()
     {
-        shown.input = &null;
-        shown.input_omitted = true;
+        task_view.input = &null;
+        task_view.input_omitted = true;
     }
-    Json::of(&Payload { task: shown })
+    Json::of(&Payload { task: task_view })
 }

@@ -1,4 +1,6 @@
-//! One event, and the requests that bring one.
+//! An external event for a task, and the requests that send one. An event comes from the task's
+//! client, from an HTTP request to the task's callback URL, or from the server itself when a
+//! negotiation or vote changes.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +17,11 @@ use crate::tasks::record::tags::Tags;
 /// Only the server sends events whose name has this prefix, which is followed by the id of a negotiation or a vote.
 const DEAL_PREFIX: &str = "muster:deal:";
 const NAME_CHARS_MAX: usize = 128;
-/// The names that a parked task waits for. Its record holds them.
+/// The maximum number of event names that a task can wait for. They are all stored in its record.
 const AWAITED_MAX: usize = 1_000;
 
-/// They concern one hop of a request, or belong to this server's origin.
+/// The headers that are not stored. They apply only to one network hop, or, like cookies, are meant
+/// for this server.
 const DROPPED_HEADERS: [&str; 11] = [
     "connection",
     "cookie",
@@ -49,10 +52,11 @@ const DELIVERY_ID_HEADERS: [&str; 8] = [
 /// an earlier release passes it on as a header.
 pub(super) const STORED_QUERY: &str = "muster-callback-query";
 
-/// What is kept of the key by which a repeated event is recognised.
+/// The hash of an event's idempotency key.
 pub type EventKey = [u8; 16];
 
-/// By an event's name, the highest number of that name which a worker knows of.
+/// The event names that a task waits for, each with the highest event number of that name that the
+/// worker has seen.
 pub type AwaitedEvents = BTreeMap<String, u32>;
 
 pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
@@ -91,18 +95,19 @@ pub fn check_awaited(awaited: &AwaitedEvents) -> Result<(), Refusal> {
         .try_for_each(|name| check_name(name, "events"))
 }
 
-/// An event on its way to one task or many.
+/// An event that has not been stored yet. It may be addressed to many tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewEvent {
     pub name: String,
     pub key: Option<EventKey>,
     /// A client's JSON, or the bytes that came to a callback URL.
     pub body: Vec<u8>,
-    /// Only of a callback: an object of texts.
+    /// The request's headers as a JSON object of strings. It is `None` for an event from a client.
     pub headers: Option<Json>,
 }
 
-/// A callback's sender cannot use up the keys of the task's client, nor one name those of another.
+/// Hashes an idempotency key together with its source and the event's name. A callback's key
+/// therefore cannot collide with a key of the task's client, or with a key for another event name.
 fn key_of(source: &[u8], name: &str, key: Option<&str>) -> Option<EventKey> {
     let name = id_of(&[name.as_bytes()]);
     key.filter(|key| !key.is_empty())
@@ -110,7 +115,7 @@ fn key_of(source: &[u8], name: &str, key: Option<&str>) -> Option<EventKey> {
 }
 
 impl NewEvent {
-    /// An event from a task's client.
+    /// Creates an event from a task's client.
     pub fn sent(
         name: String,
         body: Option<Json>,
@@ -128,15 +133,17 @@ impl NewEvent {
         })
     }
 
-    /// News of a negotiation or a vote. It has headers like a callback, which hides its body from another owner's client.
+    /// Creates the event for a change to a negotiation or a vote. It has headers so that it is
+    /// treated like a callback, whose body is hidden from a client with another owner.
     #[must_use]
-    pub fn of_deal(deal: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
-        let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal));
-        let key = key_of(
-            b"deal",
-            &name,
-            Some(&result.map_or_else(|| revision.to_string(), |_| "end".into())),
-        );
+    pub fn of_deal(deal_id: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
+        let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal_id));
+        let key = if result.is_some() {
+            "end".to_owned()
+        } else {
+            revision.to_string()
+        };
+        let key = key_of(b"deal", &name, Some(&key));
 
         Self {
             name,
@@ -146,50 +153,51 @@ impl NewEvent {
         }
     }
 
+    /// Returns whether the event reports a change to a negotiation or a vote.
     #[must_use]
     pub fn is_of_deal(&self) -> bool {
         self.name.starts_with(DEAL_PREFIX)
     }
 
-    /// A request to a callback URL. The names of `headers` are in lower case.
-    pub fn callback(
-        name: String,
-        Callback {
+    /// Creates an event from a request to a callback URL. The header names must be in lower case.
+    pub fn callback(name: String, request: Callback, limits: &Limits) -> Result<Self, Refusal> {
+        let Callback {
             body,
             headers,
             query,
             key,
-        }: Callback,
-        limits: &Limits,
-    ) -> Result<Self, Refusal> {
-        let mut kept: BTreeMap<String, String> = BTreeMap::new();
+        } = request;
+
+        let mut stored_headers: BTreeMap<String, String> = BTreeMap::new();
         for (header, value) in headers {
             if header != STORED_QUERY && !DROPPED_HEADERS.contains(&header.as_str()) {
-                kept.entry(header)
-                    .and_modify(|all| *all = format!("{all}, {value}"))
+                stored_headers
+                    .entry(header)
+                    .and_modify(|joined| *joined = format!("{joined}, {value}"))
                     .or_insert(value);
             }
         }
 
         if !query.is_empty() {
-            kept.insert(STORED_QUERY.into(), query);
+            stored_headers.insert(STORED_QUERY.into(), query);
         }
 
-        // The sender's own id comes first: a proxy may give each try another `Idempotency-Key`.
-        let own_id = DELIVERY_ID_HEADERS
+        // The sender's own delivery id takes precedence, because a proxy may add a different
+        // `Idempotency-Key` to each retry.
+        let delivery_id = DELIVERY_ID_HEADERS
             .into_iter()
-            .find_map(|header| kept.get(header).filter(|id| !id.is_empty()));
+            .find_map(|header| stored_headers.get(header).filter(|id| !id.is_empty()));
         let key = key_of(
             b"callback",
             &name,
-            own_id.or(key.as_ref()).map(String::as_str),
+            delivery_id.or(key.as_ref()).map(String::as_str),
         );
 
         let event = Self {
             name,
             key,
             body,
-            headers: Some(Json::of(&kept)),
+            headers: Some(Json::of(&stored_headers)),
         };
 
         let limit = limit!(limits, task_event_bytes_max);
@@ -209,18 +217,18 @@ impl NewEvent {
     }
 }
 
-/// What a request to a callback URL has brought.
+/// An HTTP request to a task's callback URL.
 #[derive(Default)]
 pub struct Callback {
     pub body: Vec<u8>,
     pub headers: Vec<(String, String)>,
-    /// Its query string, without the question mark.
+    /// The query string, without the question mark.
     pub query: String,
-    /// Its `Idempotency-Key`.
+    /// The `Idempotency-Key` header.
     pub key: Option<String>,
 }
 
-/// An event as its task has it.
+/// An event that is stored for a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredEvent {
     /// The event's number within the task, starting at 1. All event names share one sequence.

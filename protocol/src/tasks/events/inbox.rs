@@ -1,4 +1,5 @@
-//! Decides what becomes of an event that reaches a task.
+//! Decides whether an external event is stored for a task, ignored as a duplicate, or passed on to
+//! the task's retry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,17 +11,19 @@ use crate::limit;
 use crate::limits::Limits;
 use crate::tasks::record::{Task, TaskStatus};
 
-/// What a batch needs to know of a task's stored events. The store reads it once the task is
-/// locked.
+/// The information about a task's stored events that one transaction needs. The store loads it
+/// after locking the task.
 #[derive(Clone, Debug, Default)]
 pub struct Inbox {
     /// The number of the newest event.
     pub last: u32,
-    /// The numbers of the events whose keys the batch repeats.
+    /// The numbers of the stored events that have the same idempotency keys as this transaction's
+    /// events.
     pub by_key: HashMap<EventKey, u32>,
-    /// The number of the newest event of each name that the batch waits for.
+    /// The number of the newest event for each name that a worker in this transaction wants to wait
+    /// for.
     pub by_name: HashMap<String, u32>,
-    /// The retry that has taken the task's events over.
+    /// The retry that has inherited the task's events.
     pub retry: Option<TaskId>,
 }
 
@@ -28,13 +31,13 @@ pub struct Inbox {
 pub enum Arrival {
     /// The event is to be stored under this number.
     New(u32),
-    /// The event with this number has the same key.
+    /// The event is a duplicate of the event with this number.
     Repeated(u32),
-    /// The event belongs to this retry.
+    /// The event must be sent to this retry instead.
     ForRetry(TaskId),
 }
 
-/// What a batch has made of an event.
+/// The result of delivering an event to one task.
 #[derive(Clone, Debug)]
 pub struct Delivery {
     pub task: TaskId,
@@ -44,8 +47,8 @@ pub struct Delivery {
 }
 
 impl Inbox {
-    /// A repeat is recognised after the task's end too, since its sender may have missed the first
-    /// answer.
+    /// Accepts an event. A duplicate succeeds even after the task has ended, because its sender may
+    /// have missed the first response.
     pub fn add(
         &mut self,
         event: &NewEvent,
@@ -59,8 +62,8 @@ impl Inbox {
             return Ok(Arrival::Repeated(*number));
         }
 
-        // The retry of a cancelled task must learn that the negotiation or vote it waits for is
-        // over.
+        // A failed task still accepts events, because its retry will inherit them. The retry of a
+        // cancelled task must also learn that the negotiation or vote it waits for is over.
         let is_for_retry = task.was_stopped_by_failure()
             || event.is_of_deal() && task.status == TaskStatus::Cancelled;
         if task.status.is_final() && !is_for_retry {
@@ -81,13 +84,16 @@ impl Inbox {
         Ok(Arrival::New(self.last))
     }
 
-    /// A name that has an event of which the worker does not know yet.
+    /// Returns an awaited name for which there is an event that the worker has not seen.
     #[must_use]
     pub fn unseen<'a>(&self, awaited: &'a AwaitedEvents) -> Option<&'a String> {
-        let is_unseen =
-            |name: &String, known: u32| self.by_name.get(name).is_some_and(|last| *last > known);
+        let is_unseen = |name: &String, last_seen: u32| {
+            self.by_name
+                .get(name)
+                .is_some_and(|newest| *newest > last_seen)
+        };
         awaited
             .iter()
-            .find_map(|(name, known)| is_unseen(name, *known).then_some(name))
+            .find_map(|(name, last_seen)| is_unseen(name, *last_seen).then_some(name))
     }
 }

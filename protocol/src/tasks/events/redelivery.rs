@@ -1,109 +1,123 @@
-//! Decides which stored events a retry must not receive, although none of its records has taken
-//! them.
+//! Decides which of a failed task's external events its retry must not receive.
+//!
+//! A retry normally receives every event that its inherited step records have not consumed. That is
+//! wrong for a callback which reports on a step that the retry runs again, because the new run
+//! causes a new callback.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::step_records::record::{StepKind, StepRecord, StepStatus};
 
-/// What the decision needs to know of a stored event.
+/// The facts about a stored event that the decision needs.
 #[derive(Clone, Debug)]
 pub struct EventOutline {
     pub number: u32,
     pub name: String,
     pub is_callback: bool,
-    /// An event without a body is never delivered. It only recognises repeats of its key.
+    /// An event whose body was deleted is never delivered. It remains stored only to detect
+    /// duplicates.
     pub has_body: bool,
 }
 
-/// The name of the events whose callback URL a record has fetched.
+/// If this step fetched a callback URL, returns the name of the events that the URL delivers.
 #[must_use]
 pub fn callback_name(record: &StepRecord) -> Option<&str> {
-    record
-        .name
-        .strip_prefix("url of ")
-        .filter(|_| record.kind == StepKind::Step)
+    if record.kind != StepKind::Step {
+        return None;
+    }
+    record.name.strip_prefix("url of ")
 }
 
-/// Compares the records of an earlier task with those that its retry starts with.
+/// Compares the step records of an earlier task with the records that its retry inherits.
 struct Comparison<'a> {
     earlier: &'a [StepRecord],
-    /// A reopened record counts as kept. It keeps its idempotency key, so running it again causes
-    /// no new callback.
+    /// The numbers of the inherited records. This includes a record that runs again with the same
+    /// idempotency key, because that run causes no new callback.
     kept: HashSet<u32>,
-    /// By an event's number, the record that took it and that the retry runs again.
+    /// For each event number, the operation that received the event, if the retry runs that
+    /// operation again.
     repeated_takers: HashMap<u32, &'a StepRecord>,
 }
 
 impl Comparison<'_> {
-    /// The steps and calls that could have passed the URL on to a service, because they had not
-    /// ended when it was fetched.
+    /// Iterates over the steps and child calls that could have passed the callback URL to a
+    /// service, because they had not ended when the URL was fetched.
     fn work_with_url(&self, name: &str) -> impl Iterator<Item = &StepRecord> {
-        let urls = self
+        let url_steps = self
             .earlier
             .iter()
             .filter(|record| callback_name(record) == Some(name));
-        let since = urls.filter_map(|record| record.order).min().unwrap_or(0);
+        let first_fetch_order = url_steps
+            .filter_map(|record| record.order)
+            .min()
+            .unwrap_or(0);
         self.earlier.iter().filter(move |record| {
             matches!(record.kind, StepKind::Step | StepKind::Call)
                 && callback_name(record).is_none()
-                && record.order.is_none_or(|order| order > since)
+                && record.order.is_none_or(|order| order > first_fetch_order)
         })
     }
 
-    /// Whether a callback may report on work that the retry repeats, which will cause a callback of
-    /// its own.
+    /// Returns whether a callback may report on work that the retry repeats. That work will cause a
+    /// new callback.
     fn is_stale(&self, callback: &EventOutline) -> bool {
         let is_repeated = |record: &StepRecord| !self.kept.contains(&record.number);
-        let mut work = self.work_with_url(&callback.name);
+        let mut candidates = self.work_with_url(&callback.name);
         match self.repeated_takers.get(&callback.number) {
             Some(_) if self.kept.is_empty() => true,
-            Some(taker) => {
-                work.any(|record| is_repeated(record) && taker.order > Some(record.began))
+            Some(receiver) => {
+                candidates.any(|record| is_repeated(record) && receiver.order > Some(record.began))
             }
-            // Nothing shows which step an untaken callback reports on, so it is stale only if all
-            // finished ones are repeated.
+            // Nothing shows which step an unreceived callback reports on, so the callback is stale
+            // only if all completed candidates are repeated.
             None => {
-                let mut finished = work
+                let mut completed = candidates
                     .filter(|record| record.status == StepStatus::Completed)
                     .peekable();
-                finished.peek().is_some() && finished.all(is_repeated)
+                completed.peek().is_some() && completed.all(is_repeated)
             }
         }
     }
 }
 
-/// The numbers of the events to withhold from a retry that starts with the records `kept` of the
-/// task's records `earlier`.
+/// Returns the numbers of the events that a retry must not receive. `earlier` are the step records
+/// of the earlier task, and `inherited` are those that the retry starts with.
 #[must_use]
-pub fn withheld(events: &[EventOutline], earlier: &[StepRecord], kept: &[StepRecord]) -> Vec<u32> {
-    let taken: HashSet<u32> = kept.iter().filter_map(|record| record.event).collect();
-    let takers = earlier
+pub fn withheld(
+    events: &[EventOutline],
+    earlier: &[StepRecord],
+    inherited: &[StepRecord],
+) -> Vec<u32> {
+    let consumed_events: HashSet<u32> =
+        inherited.iter().filter_map(|record| record.event).collect();
+    let receivers = earlier
         .iter()
         .filter_map(|record| Some((record.event?, record)));
     let comparison = Comparison {
         earlier,
-        kept: kept.iter().map(|record| record.number).collect(),
-        repeated_takers: takers
-            .filter(|(number, _)| !taken.contains(number))
+        kept: inherited.iter().map(|record| record.number).collect(),
+        repeated_takers: receivers
+            .filter(|(number, _)| !consumed_events.contains(number))
             .collect(),
     };
 
     let is_needed_again =
         |event: &EventOutline| comparison.repeated_takers.contains_key(&event.number);
 
-    // If one event of a name is gone, the others would reach the wrong `receive`.
-    let lost = events
+    // If the body of one event is gone, the later events with that name would reach the wrong
+    // `receive` call.
+    let deleted_events = events
         .iter()
         .filter(|event| !event.has_body && is_needed_again(event));
-    let incomplete: HashSet<&str> = lost.map(|event| event.name.as_str()).collect();
+    let incomplete_names: HashSet<&str> = deleted_events.map(|event| event.name.as_str()).collect();
     let is_withheld = |event: &&EventOutline| {
-        is_needed_again(event) && incomplete.contains(event.name.as_str())
+        is_needed_again(event) && incomplete_names.contains(event.name.as_str())
             || event.is_callback && comparison.is_stale(event)
     };
 
     let deliverable = events
         .iter()
-        .filter(|event| event.has_body && !taken.contains(&event.number));
+        .filter(|event| event.has_body && !consumed_events.contains(&event.number));
     deliverable
         .filter(is_withheld)
         .map(|event| event.number)

@@ -1,4 +1,4 @@
-//! Events as their senders, their workers and people see them.
+//! The API's responses about a task's external events.
 
 use std::collections::BTreeMap;
 
@@ -43,18 +43,17 @@ pub struct TaskEvent {
 fn split_query(stored: Json) -> (Option<Json>, Option<String>) {
     let mut headers: BTreeMap<String, String> = stored.parse().unwrap_or_default();
     let query = headers.remove(STORED_QUERY);
-    (
-        Some(if query.is_some() {
-            Json::of(&headers)
-        } else {
-            stored
-        }),
-        query,
-    )
+    let headers = if query.is_some() {
+        Json::of(&headers)
+    } else {
+        stored
+    };
+    (Some(headers), query)
 }
 
 impl TaskEvent {
-    /// A callback may hold the worker's secrets, as a step's result may.
+    /// Builds the view of an event. The content of a callback is included only if
+    /// `may_see_callbacks` is set, because it may contain the worker's secrets.
     #[must_use]
     pub fn of(event: StoredEvent, may_see_callbacks: bool) -> Self {
         let StoredEvent {
@@ -66,17 +65,18 @@ impl TaskEvent {
             body,
         } = event;
         let callback = headers.is_some();
-        let is_shown = may_see_callbacks || !callback;
+        let is_content_visible = may_see_callbacks || !callback;
         let (text, base64) = match String::from_utf8(body) {
-            _ if !is_shown => (None, None),
+            _ if !is_content_visible => (None, None),
             Ok(text) => (Some(text), None),
             Err(binary) => (None, Some(STANDARD.encode(binary.as_bytes()))),
         };
 
-        let (headers, query) = headers
-            .filter(|_| is_shown)
-            .map(split_query)
-            .unwrap_or_default();
+        let (headers, query) = match headers {
+            Some(stored) if is_content_visible => split_query(stored),
+            _ => (None, None),
+        };
+
         Self {
             number,
             name,
@@ -90,7 +90,8 @@ impl TaskEvent {
         }
     }
 
-    /// For people: the beginning of a body as text, which may end within a character, and no headers.
+    /// Builds a preview for people, with the body decoded as text and without headers. The body may
+    /// have been cut off in the middle of a character.
     #[must_use]
     pub fn preview(event: StoredEvent, may_see_callbacks: bool) -> Self {
         let headers: serde_json::Value = event

@@ -1,4 +1,9 @@
-//! Input events and effects of the life cycle's state machine.
+//! The input events and the effects of the state machine of a job, which is a task or a realtime
+//! message in a queue.
+//!
+//! A *claim* is one worker's exclusive right to run a job, and each claim starts a numbered
+//! *attempt*. A *parked* task waits without a worker. A *turn* is a task that answers one message
+//! of a conversation.
 
 use std::sync::Arc;
 
@@ -26,9 +31,10 @@ use crate::tasks::record::{Ending, Note};
 /// A worker's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Socket {
-    /// The id under which its node sends heartbeats to the store.
+    /// Identifies the node that serves the socket. The node sends heartbeats to the store under
+    /// this id.
     pub holder: u64,
-    /// Unique in the cluster.
+    /// The socket's id, which is unique in the cluster.
     pub id: u64,
 }
 
@@ -36,27 +42,27 @@ pub struct Socket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Worker {
     pub agent: AgentId,
-    /// `None` over REST and MCP.
+    /// The worker's socket, or `None` if it calls over REST or MCP.
     pub socket: Option<Socket>,
 }
 
-/// A worker's action on its claim.
+/// An action that a worker performs on a job that it has claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Act {
     /// Extends the claim.
     Renew(Report),
-    /// Resumes the claim on a new connection.
+    /// Moves the claim to the worker's new connection.
     Hold,
-    /// Sends output on the task's channel. With `resume` it continues the output of earlier
-    /// attempts.
+    /// Writes output to the task's channel. With `resume`, the output continues that of earlier
+    /// attempts instead of replacing it.
     Output { resume: bool },
     /// Returns the job to the queue.
     Release {
-        /// How long before this worker may get the job again.
+        /// The time until this worker may claim the job again.
         delay_ms: Option<i64>,
         message: Option<String>,
     },
-    /// Done, with this result.
+    /// Completes the job with this result.
     Complete(Json),
     Fail {
         error: Json,
@@ -64,43 +70,48 @@ pub enum Act {
         retry: Option<bool>,
         retry_in_ms: Option<i64>,
     },
-    /// Fails with this error as a dead letter, whatever tries are left.
+    /// Fails the job with this error as if it had run out of tries, even if tries are left.
     GiveUp(Json),
-    /// The process that ran the job for this worker was lost. The worker itself goes on.
+    /// Reports that the process which ran the job on this worker's behalf was lost. The worker
+    /// itself is still alive.
     Interrupt(Load),
-    /// Renews or releases, with something to wait for or to store.
+    /// Renews or releases the claim, and also stores data or starts waiting for something.
     Wait(Box<Wait>),
 }
 
+/// A worker's request to store data for its task, or to wait for something.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// A renewal or a release.
+    /// What to do with the claim, which is either `Renew` or `Release`.
     pub act: Act,
     pub questions: Vec<Question>,
+    /// The time until the questions expire.
     pub expires_ms: i64,
+    /// The child tasks to wait for.
     pub children: Option<Vec<TaskId>>,
     pub sleep_ms: Option<i64>,
     pub events: AwaitedEvents,
     pub checkpoint: Option<NewCheckpoint>,
     pub steps: Option<Arc<StepWrites>>,
-    /// The time that the task needs from now on.
+    /// How much more time the task needs. A default deadline is extended to allow for it.
     pub needs_ms: Option<i64>,
-    /// Set if the task is to wake when any one wait has ended: the questions that the worker takes
-    /// to be open.
+    /// Set if the task should wake as soon as any one of its waits ends. Contains the ids of the
+    /// questions that the worker believes to be unanswered.
     pub until_first: Option<Vec<String>>,
-    /// With `until_first`: whether a steering message wakes the task.
+    /// Whether a steering message (an extra instruction from the client) also wakes the task. This
+    /// applies only to a wait for any one of several things.
     pub listens: bool,
-    /// How much of its `up_to` the task pays in all from now on.
+    /// The new total that the worker charges for a task that is paid by usage.
     pub charged: Option<Amount>,
     pub cleanup: Option<Arc<CleanupChange>>,
 }
 
 impl Wait {
-    /// A wait that adds nothing to `act` yet.
+    /// Creates a request that only performs `action`.
     #[must_use]
-    pub const fn new(act: Act) -> Self {
+    pub const fn new(action: Act) -> Self {
         Self {
-            act,
+            act: action,
             questions: Vec::new(),
             expires_ms: 7 * DAY_MS,
             children: None,
@@ -116,7 +127,8 @@ impl Wait {
         }
     }
 
-    /// Whether a node that knows no step records would misread it.
+    /// Returns whether the request uses a feature that a node from before step records would
+    /// misread.
     #[must_use]
     pub fn needs_records(&self) -> bool {
         self.steps.is_some()
@@ -126,65 +138,69 @@ impl Wait {
     }
 }
 
-/// An event that a related task, the conversation or a rule causes in a task.
+/// An internal notification to a task from a related task, the task's conversation or a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// Marks the task as cancelled, with this error.
     Cancel(Json),
-    /// Like `Cancel`, because an ancestor has failed. The task still accepts events, since that
-    /// ancestor's retry continues it.
+    /// Like `Cancel`, but because an ancestor has failed. The task still accepts external events,
+    /// since a retry of that ancestor will continue it.
     Orphan(Json),
-    /// Like `Cancel`, but only if the task waits for its end user's answer, and for no other
-    /// person's.
+    /// Like `Cancel`, but only if the task has open questions and its end user may answer all of
+    /// them.
     CancelIfAsking(Json),
-    /// Like `Cancel`, for the turns that a new one follows. A batch does not deliver it to a held
-    /// instruction.
+    /// Like `Cancel`, for the open turns that a new turn interrupts. It is not delivered to a turn
+    /// with an instruction that has not started yet.
     Interrupt(Json),
-    /// All older turns have ended, or the cleanup that runs before this one has.
+    /// The task may start, because the earlier turns or the previous cleanup task have ended.
     Begin,
-    /// This child has ended, and whether it has completed.
+    /// This child has ended. The flag says whether it completed successfully.
     ChildEnded(TaskId, bool),
-    /// The client has sent a steering message that was stored outside the batch.
+    /// The client has sent a steering message, which another transaction has already stored.
     Steered,
-    /// A descendant sleeps for this many milliseconds.
+    /// A descendant needs this many more milliseconds, so this task's deadline must be extended
+    /// too.
     NeedsTime(i64),
-    /// A descendant is parked for this many milliseconds, which may be well within its own
-    /// deadline.
+    /// A descendant is parked for this many milliseconds. That may outlast this task's deadline,
+    /// even if it is well within the descendant's own.
     DescendantSleeps(i64),
-    /// Whether this descendant has open questions.
+    /// Reports whether this descendant has open questions.
     DescendantAsks(TaskId, bool),
-    /// A descendant's questions, and when they expire.
+    /// Forwards a descendant's questions, and their expiry time, to the root task.
     Ask(Vec<Question>, Timestamp),
-    /// A question that two related tasks show was answered on the other task.
+    /// Forwards an answer between a descendant's question and its copy on the root task.
     Answer(Box<Answer>, AnsweredBy),
     /// This descendant has ended with open questions.
     Withdraw(TaskId),
-    /// This rule has no room for the task, which moves to this wait lane.
+    /// The task would exceed this rule's limit, so it moves to a separate queue, called a wait
+    /// lane.
     Limit { lane: Lane, rule: String },
-    /// The rules have room, so the task returns to its lane.
+    /// The rules now allow the task to start, so it returns to its normal queue.
     Admit,
-    /// This task of the root's tree has found the budget spent after so many grants.
+    /// A task has stopped because the receiver's budget is spent.
     Stopped {
         task: TaskId,
+        /// How many times the budget had been raised when the task stopped.
         grants: u32,
         question: Option<Box<Question>>,
     },
-    /// The root's client has given its budget these totals.
+    /// The client has changed the task's budget to these totals.
     ChangeBudget(Amounts),
-    /// A descendant's price was refunded to this owner, whose budgets may have room again.
+    /// A descendant's price was refunded to this owner, so the owner's budget may no longer be
+    /// spent.
     Refunded([u8; 16]),
-    /// The task has found a rule's budget spent, and is the one to ask.
+    /// A rule's budget is spent, and this task was chosen to ask whether to raise it.
     AskForRule(Asked),
-    /// The rule no longer needs an answer.
+    /// The question about a rule's budget no longer needs an answer.
     ExpireRuleQuestion,
-    /// The budget that has stopped the task has changed.
+    /// The budget that stopped this task has changed.
     Resume,
-    /// The task has a new event of this name.
+    /// An external event with this name has been stored for the task.
     Event(String),
 }
 
 impl Act {
-    /// Whether the worker is free afterwards.
+    /// Returns whether the worker no longer has the job after this action.
     #[must_use]
     pub fn ends_claim(&self) -> bool {
         match self {
@@ -198,7 +214,8 @@ impl Act {
         }
     }
 
-    /// Whether the worker's earlier chunks must be stored first.
+    /// Returns whether the worker's earlier output chunks must be stored before this action is
+    /// applied.
     #[must_use]
     pub fn follows_chunks(&self) -> bool {
         self.ends_claim()
@@ -225,12 +242,14 @@ pub struct Report {
 /// An input to a job's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// Only applies the timeouts that are due.
     Tick,
     /// A worker claims the job. One without a socket may request a lease, in milliseconds.
     Claim(Worker, Option<i64>),
-    /// A worker acts on an attempt.
+    /// A worker performs an action on its claim, and may specify its attempt number.
     Call(Worker, Option<u32>, Act),
-    /// A node confirms that a socket is alive, with the time of its last activity on the job.
+    /// A node confirms that a socket is still open, and reports the socket's last activity on the
+    /// job.
     Confirm(Socket, Timestamp),
     /// A socket closed. Its worker may reconnect before `until`.
     SocketLost {
@@ -239,59 +258,59 @@ pub enum Event {
         until: Timestamp,
         load: Load,
     },
-    /// All sockets of a holder were lost.
+    /// A node has stopped sending heartbeats, so all of its sockets are lost.
     HolderLost {
         holder: u64,
         until: Timestamp,
         load: Load,
     },
-    /// What this agent sent as output was refused, for this reason.
+    /// This agent's output was rejected for this reason.
     Refused(AgentId, String),
-    /// This attempt has never reached its worker.
+    /// The assignment for this attempt never reached its worker.
     Undelivered(u32),
-    /// This agent is no longer eligible.
+    /// This agent is no longer allowed to run the job.
     Disqualify(AgentId),
     /// The store was restored from a backup at this time, and the task was open in that backup.
     Restored {
         at: Timestamp,
-        /// Whether it is the direct task of a handoff that has not been accepted.
+        /// Whether the task was offered to its provider in a handoff that has not been accepted.
         is_only_offered: bool,
     },
-    /// The provider of a direct task sends its first output.
+    /// The provider of a direct task (one that bypasses the queues) sends its first output.
     Start(AgentId),
-    /// Ends the task regardless of any claim: its client cancels it, or the provider of a direct
-    /// task finishes it.
+    /// Ends the task regardless of any claim. Either the client cancels the task, or the provider
+    /// of a direct task finishes it.
     End(Ending, Option<AgentId>),
     /// The client assigns the task to another provider.
     Reassign {
         provider: AgentId,
         by: AgentId,
     },
-    /// The client has written to the worker.
+    /// The client has sent the input that the worker was waiting for.
     Answer,
     /// The client accepts the result.
     Accept,
     /// The client answers questions.
     Answers(Box<AnswersRequest>, Respondent),
-    /// The client writes to a turn, or to a task with questions.
+    /// The client sends a text message to a turn, or to a task with open questions.
     Message(Box<Note>, Authority, Box<SenderTerms>),
-    /// The worker creates a child, which is one of the same batch's new jobs.
+    /// The worker creates a child task, which is stored in the same transaction.
     AddChild {
         child: TaskId,
         by: AgentId,
         /// How long the child waits before it can be claimed.
         delay_ms: i64,
     },
-    /// A client retries one of the task's children. The retry is one of the same batch's new jobs.
+    /// A client retries one of the task's children. The retry is stored in the same transaction.
     AddRetriedChild(TaskId),
-    /// An event from outside reaches the task. A batch stores it, and the job gets only a
-    /// [`Signal::Event`].
+    /// An external event arrives for the task. The transaction stores the event separately, and the
+    /// state machine only reacts to the resulting [`Signal::Event`].
     Deliver(Arc<NewEvent>),
     Signal(Signal),
 }
 
 impl Event {
-    /// The new job that it makes a child of its task.
+    /// Returns the id of the child task that this event adds, if any.
     #[must_use]
     pub const fn new_child(&self) -> Option<TaskId> {
         if let Self::AddChild { child, .. } | Self::AddRetriedChild(child) = self {
@@ -301,7 +320,7 @@ impl Event {
         }
     }
 
-    /// The questions that it asks.
+    /// Returns the questions that this event asks.
     #[must_use]
     pub fn questions(&self) -> &[Question] {
         if let Self::Call(_, _, Act::Wait(wait)) = self {
@@ -311,7 +330,7 @@ impl Event {
         }
     }
 
-    /// The events that it parks the task for, if any.
+    /// Returns the external events that the worker asks to wait for, if any.
     #[must_use]
     pub fn awaited_events(&self) -> Option<&AwaitedEvents> {
         let Self::Call(_, _, Act::Wait(wait)) = self else {
@@ -320,7 +339,7 @@ impl Event {
         Some(&wait.events).filter(|events| !events.is_empty())
     }
 
-    /// The ids of the questions that it asks or answers.
+    /// Returns the ids of the questions that this event asks or answers.
     #[must_use]
     pub fn question_ids(&self) -> Vec<&str> {
         match self {
@@ -337,7 +356,7 @@ impl Event {
         }
     }
 
-    /// Bytes of the large documents that it carries.
+    /// Returns the size of the potentially large documents in this event.
     #[must_use]
     pub fn document_bytes(&self) -> usize {
         match self {
@@ -351,24 +370,24 @@ impl Event {
                 | Act::GiveUp(document),
             ) => document.as_bytes().len(),
             Self::Call(_, _, Act::Wait(wait)) => {
-                Json::of(&(
+                let inline_fields = (
                     &wait.questions,
                     &wait.checkpoint,
                     &wait.until_first,
                     &wait.events,
-                ))
-                .as_bytes()
-                .len()
-                    + wait.steps.as_ref().map_or(0, |writes| writes.bytes())
-                    + wait.cleanup.as_ref().map_or(0, |change| change.bytes())
+                );
+                let inline_bytes = Json::of(&inline_fields).as_bytes().len();
+                let step_bytes = wait.steps.as_ref().map_or(0, |writes| writes.bytes());
+                let cleanup_bytes = wait.cleanup.as_ref().map_or(0, |change| change.bytes());
+                inline_bytes + step_bytes + cleanup_bytes
             }
             Self::Answers(request, _) => request.bytes(),
             _ => 0,
         }
     }
 
-    /// Whether the event only keeps a claim alive, checks timeouts or is stored beside the task,
-    /// which usually stays as it is.
+    /// Returns whether this event usually leaves the task's record unchanged. Such an event keeps a
+    /// claim alive, checks timeouts, or is stored separately from the task.
     #[must_use]
     pub fn is_upkeep(&self) -> bool {
         match self {
@@ -410,9 +429,10 @@ pub enum Effect {
     /// The task's delay or backoff is over, or the turns before it have ended.
     Due,
     Claimed(AgentId),
-    /// This agent's leased attempt was revoked. Sockets are notified by their own nodes.
+    /// The claim of this agent and attempt, which had a lease, was revoked. A worker with a socket
+    /// is notified by the socket's node instead.
     Revoked(AgentId, u32, Reason),
-    /// This agent lost or released the job.
+    /// This agent lost or released the job, which counts against the agent.
     Strike(AgentId),
     /// The job is available again from this time, with an optional explanation.
     Requeued(AgentId, Reason, Timestamp, Option<String>),
@@ -424,15 +444,15 @@ pub enum Effect {
     Reported(Report),
     /// The output on the task's channel restarted.
     OutputRestarted,
-    /// The task has ended. Names the agent that ended it, if an agent did.
+    /// The task has ended. Includes the agent that ended it, if any.
     Ended(Ending, Option<AgentId>),
     /// The task has run out of tries or time.
     DeadLetter,
     /// Pay the worker or refund the client.
     Settle,
-    /// Pay the worker what is missing from this total.
+    /// Pay the worker the difference between this total and what it has already been paid.
     Charge(Amount),
-    /// Questions of the task or of a descendant, and when they expire.
+    /// The task or a descendant has asked these questions, which expire at this time.
     Asked(Vec<Question>, Timestamp),
     Answered {
         answer: Box<Answer>,
@@ -443,8 +463,8 @@ pub enum Effect {
     },
     /// The task has ended with open questions of its own.
     QuestionsWithdrawn,
-    /// This question takes no answer any more, although its task stays open until a worker has
-    /// replayed it.
+    /// This question no longer accepts an answer. The task stays open until a worker has replayed
+    /// it.
     QuestionExpired(String),
     /// This agent's claim has ended, and the task waits without a worker.
     Parked(AgentId),
@@ -454,15 +474,17 @@ pub enum Effect {
     Limited(String),
     /// A task that has waited for a rule is back in its queue.
     Admitted,
-    /// These tasks need no longer wait for this root's budget.
+    /// These tasks no longer have to wait for this task's budget.
     Resumed(Vec<TaskId>),
+    /// Add this entry to the task's output stream.
     Part(ServerPart),
     Checkpoint(NewCheckpoint),
-    /// Store what this agent has written.
+    /// Store the step records and log lines that this agent has written.
     Steps(AgentId, Arc<StepWrites>),
     /// Store this change to the task's cleanups.
     Cleanup(Arc<CleanupChange>),
-    /// The task sleeps for this many milliseconds, so its ancestors need that time too.
+    /// The task needs this many more milliseconds, so its ancestors' deadlines must be extended
+    /// too.
     NeedsTime(i64),
     /// The task is parked for this many milliseconds, during which its ancestors must not expire.
     Sleeps(i64),

@@ -1,4 +1,6 @@
-//! What the effects of a job add to its task's timeline and to the records of its workers.
+//! Derives history from the effects of the task state machine: entries for a task's timeline, and
+//! the statistics that make up a worker's reputation. A job is a task together with its queue
+//! state.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +25,7 @@ pub struct TimelineEvent {
     pub worker_name: Option<String>,
 }
 
-/// The entries that a job's changes add, in order.
+/// Returns the timeline entries for a job's changes, in order.
 #[must_use]
 pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
     let Some(task) = job.task() else {
@@ -37,22 +39,23 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             .queue
             .as_ref()
             .is_some_and(|record| record.available_at > at);
-        let held_behind = if task.cleanup().is_some() {
-            "cleanup"
+        let reason = if created.is_withheld() {
+            Some(if task.cleanup().is_some() {
+                "cleanup"
+            } else {
+                "turn"
+            })
+        } else if is_delayed {
+            Some("delay")
         } else {
-            "turn"
+            None
         };
 
-        let reason = created
-            .is_withheld()
-            .then_some(held_behind)
-            .or(is_delayed.then_some("delay"))
-            .map(Into::into);
         events.push(TimelineEvent {
             name: "task_created",
             agent: Some(task.client),
             at,
-            reason,
+            reason: reason.map(Into::into),
             message: None,
             worker_name: None,
         });
@@ -71,13 +74,13 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
 
     let is_start = job.work.policy.is_named && job.work.is_first_attempt();
     for effect in &job.effects {
-        let left_behind = if let Effect::Steps(_, writes) = effect {
+        let skipped_steps_message = if let Effect::Steps(_, writes) = effect {
             writes.left_behind()
         } else {
             None
         };
         let (name, agent) = match effect {
-            Effect::Steps(agent, _) if left_behind.is_some() => {
+            Effect::Steps(agent, _) if skipped_steps_message.is_some() => {
                 ("task_steps_left_behind", Some(*agent))
             }
             Effect::Claimed(agent) if is_start => ("task_started", Some(*agent)),
@@ -89,7 +92,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             Effect::Woken | Effect::Admitted => ("task_woken", None),
             Effect::Limited(_) => ("task_held", None),
             Effect::Reassigned { by, .. } => ("task_reassigned", Some(*by)),
-            Effect::Ended(ending, by) => (ending.timeline_event(), *by),
+            Effect::Ended(outcome, by) => (outcome.timeline_event(), *by),
             _ => continue,
         };
 
@@ -106,17 +109,19 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
                 job.work.waits.questions().next().map(|_| "input".into()),
                 None,
             ),
-            _ => (None, left_behind.as_deref()),
+            _ => (None, skipped_steps_message.as_deref()),
         };
 
-        // PostgreSQL stores no U+0000.
+        // PostgreSQL cannot store U+0000 in text.
         let message = message.map(|text| cut_middle(text, MESSAGE_CHARS_MAX).replace('\0', " "));
-        let claimed = job
-            .record()
-            .filter(|_| matches!(effect, Effect::Claimed(_)));
-        let worker_name = claimed
-            .and_then(|record| record.last_worker())
-            .map(|worker| worker.name.clone());
+        let worker_name = match effect {
+            Effect::Claimed(_) => job
+                .record()
+                .and_then(|record| record.last_worker())
+                .map(|worker| worker.name.clone()),
+            _ => None,
+        };
+
         events.push(TimelineEvent {
             name,
             agent,
@@ -130,37 +135,38 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
     events
 }
 
-/// The tasks that count towards an agent's reputation.
+/// The numbers of completed and failed tasks that count towards an agent's reputation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcomes {
     pub completed: u64,
     pub failed: u64,
 }
 
-/// The outcomes that these jobs add, by agent.
+/// Counts, for each agent, the tasks that it has just completed or failed.
 #[must_use]
 pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
     let mut outcomes: BTreeMap<AgentId, Outcomes> = BTreeMap::new();
     for job in jobs {
         let Some(task) = job.task() else { continue };
         for effect in &job.effects {
-            let Effect::Ended(ending, by) = effect else {
+            let Effect::Ended(outcome, ended_by) = effect else {
                 continue;
             };
 
-            // In a queue only what the worker reports counts, or a client could ruin any reputation
-            // with short deadlines.
-            let Some(agent) = (if job.is_direct() {
+            // For a queued task, only an outcome that the worker reported counts. Otherwise a
+            // client could ruin any worker's reputation by setting short deadlines.
+            let responsible_agent = if job.is_direct() {
                 Some(task.provider)
             } else {
-                *by
-            }) else {
+                *ended_by
+            };
+            let Some(agent) = responsible_agent else {
                 continue;
             };
 
-            match ending.status {
-                // An agent's tasks for itself do not count, or it could earn a reputation with its
-                // own children.
+            match outcome.status {
+                // An agent's tasks for itself do not count, or it could raise its reputation by
+                // running its own child tasks.
                 _ if agent == task.client => {}
                 TaskStatus::Completed => outcomes.entry(agent).or_default().completed += 1,
                 TaskStatus::Failed => outcomes.entry(agent).or_default().failed += 1,
@@ -172,16 +178,17 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
     outcomes
 }
 
-/// How an agent has treated tasks that are open to anybody.
+/// The change to an agent's strikes. An agent gets a strike for losing or releasing a task that is
+/// open to any agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Strikes {
     /// Whether the agent completed such a task, which clears its earlier strikes.
     pub is_cleared: bool,
-    /// How many such tasks the agent has lost or released since.
+    /// How many such tasks the agent has lost or released, not counting those before a completion.
     pub added: u32,
 }
 
-/// The strikes that these jobs add or clear, by agent.
+/// Returns, for each agent, the strikes that these jobs add or clear.
 #[must_use]
 pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
     let mut strikes: BTreeMap<AgentId, Strikes> = BTreeMap::new();
@@ -197,7 +204,7 @@ pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
     {
         match effect {
             Effect::Strike(agent) => strikes.entry(*agent).or_default().added += 1,
-            Effect::Ended(ending, Some(agent)) if ending.status == TaskStatus::Completed => {
+            Effect::Ended(outcome, Some(agent)) if outcome.status == TaskStatus::Completed => {
                 strikes.insert(
                     *agent,
                     Strikes {

@@ -1,5 +1,11 @@
-//! A job joins a state with its subject: a task, whose record follows that state, or a group
-//! message at `/v1`.
+//! A job is an entry in a queue. It combines the state machine's state with either a task or a
+//! realtime message that only one subscriber in a group should process.
+//!
+//! A transaction loads jobs, applies events to them, and then stores what has changed.
+//! [`Job::apply`] keeps the task's record consistent with the state.
+//!
+//! A *lane* is one queue of tasks that need the same capability. A *direct* task bypasses the
+//! queues. A *turn* is a task that answers one message of a conversation.
 
 mod assignment;
 mod place;
@@ -31,17 +37,18 @@ use crate::tasks::steps::retry::Inheritance;
 pub use self::assignment::Assignment;
 
 const WORKERS_MAX: usize = 32;
-/// How long a message waits for its group, and a group for its members.
+/// How long a realtime message waits for a subscriber of its group, and how long a group without
+/// subscribers is retained.
 pub const MESSAGE_KEPT_MS: i64 = DAY_MS;
 
 #[derive(Clone, Debug)]
 pub enum Subject {
     Task(Box<Task>),
-    /// A message of a channel.
+    /// A message that was published to a realtime channel.
     Message(Json),
 }
 
-/// A job's entry in its queue, as it was read.
+/// A job's row in the queue table, as it was when the job was loaded.
 #[derive(Clone, Debug)]
 pub struct QueueEntry {
     pub lane: Lane,
@@ -51,14 +58,15 @@ pub struct QueueEntry {
     pub work: Work,
 }
 
-/// What the store has of a job's place in a queue.
+/// Whether a job has a row in the queue table.
 #[derive(Clone, Debug)]
 pub enum Placement {
     /// A direct task, which is in no queue.
     Direct,
-    /// No entry: the job is new to its queue, or has ended. A message brings its position.
+    /// The job has no row, because it is new to its queue or has ended.
     Absent {
         owner: [u8; 16],
+        /// Set only for a realtime message, whose position is its time of publication.
         position: Option<i64>,
     },
     Stored(Box<QueueEntry>),
@@ -77,34 +85,37 @@ pub struct Job {
     pub as_created: Option<Arc<Task>>,
     /// The size of the task's input, even if that was not read.
     pub input_bytes: usize,
-    /// In order.
+    /// The effects of the events applied so far, in order.
     pub effects: Vec<Effect>,
     /// Whether the task's record has changed.
     pub is_changed: bool,
-    /// Whether the way its claim is held has changed.
+    /// Whether the claim's socket or lease has changed.
     pub has_moved: bool,
-    /// Whether its next position is at the front, though it has had no claim.
+    /// Whether the job should go to the front of its lane, although it has never been claimed.
     pub goes_first: bool,
+    /// The ledger entry that pays the provider or refunds the client, if the task has just ended.
     pub settlement: Option<Entry>,
-    /// The payments out of its `up_to`, which precede its settlement.
+    /// The ledger entries for the worker's new usage charges. They are posted before the
+    /// settlement.
     pub charges: Vec<Entry>,
-    /// The last seq of the task's stream, if the task has a stream and it was read. A new task with
-    /// a seq here is stored with its stream.
+    /// The last sequence number of the task's stream, if the stream exists and was loaded. If this
+    /// is set for a new task, the stream is created together with the task.
     pub last_seq: Option<u64>,
-    /// In a cluster, the node that owns the stream which is stored with a new task.
+    /// In a cluster, the node that will own the stream which is created with a new task.
     pub stream_owner: Option<SmolStr>,
     pub checkpoint: Option<Checkpoint>,
-    /// The records that a new task copies from the task that it retries.
+    /// The step records that a new task copies from the task that it retries.
     pub inheritance: Option<Arc<Inheritance>>,
-    /// The name of a turn's conversation, if a batch has locked that.
+    /// The name of a turn's conversation, if this transaction has locked the conversation.
     pub conversation_name: Option<String>,
-    /// Whether a batch has found a budget among its rules.
+    /// Whether one of the rules that apply to the task has a budget.
     pub has_rule_budget: bool,
-    /// Whether that batch has found none of its rules spent.
+    /// Whether the transaction found that none of those rules' budgets is spent.
     pub rules_have_room: bool,
-    /// Whether a direct task came with a handoff that was accepted.
+    /// Whether this is a direct task that its provider accepted in a handoff.
     pub is_accepted_handoff: bool,
-    /// Whether the job was just assigned to another worker than the one on which its work last ran.
+    /// Whether the job was just assigned to a different worker process than the one that last ran
+    /// it.
     pub has_changed_worker: bool,
 }
 
@@ -112,14 +123,14 @@ impl Job {
     const fn new(
         id: TaskId,
         lane: Lane,
-        work: Work,
+        state: Work,
         subject: Subject,
         placement: Placement,
     ) -> Self {
         Self {
             id,
             lane,
-            work,
+            work: state,
             subject,
             placement,
             as_created: None,
@@ -142,7 +153,8 @@ impl Job {
         }
     }
 
-    /// A message that has just been published. Messages are ordered by time.
+    /// Creates the job for a realtime message that has just been published. Messages are queued in
+    /// order of time.
     #[must_use]
     pub fn new_message(id: TaskId, app: AppId, lane: Lane, message: Json, now: Timestamp) -> Self {
         let policy = Policy {
@@ -173,7 +185,7 @@ impl Job {
         )
     }
 
-    /// A task that has just been submitted.
+    /// Creates the job for a task that has just been submitted.
     #[must_use]
     pub fn new_task(task: Arc<Task>) -> Self {
         let job = Self::of_task(Task::clone(&task), None);
@@ -184,7 +196,7 @@ impl Job {
         }
     }
 
-    /// A stored task, with its entry if it has one.
+    /// Creates the job for a stored task, given its row in the queue table if it has one.
     #[must_use]
     pub fn of_task(task: Task, mut entry: Option<QueueEntry>) -> Self {
         let Some(record) = task.queue.as_deref() else {
@@ -198,7 +210,7 @@ impl Job {
             Phase::Queued
         };
 
-        let mut work = match &mut entry {
+        let mut state = match &mut entry {
             Some(entry) => {
                 entry.work.waits = record.waits.clone();
                 entry.work.policy.infer_given(task.created_at);
@@ -214,12 +226,13 @@ impl Job {
             }
         };
 
-        // The task has ended but its state has not: its entry is deleted, or it was ended as a
-        // direct task while a pool claimed it.
-        if task.status.is_final() && !work.status().is_final() {
-            work.phase = Phase::Ended(task.status);
-            work.attempt = record.attempt;
-            work.claim = Some(Claim::new(
+        // The task's record says that it has ended, but the state does not. Either the queue row
+        // was already deleted, or the task was ended as a direct task while a worker was claiming
+        // it.
+        if task.status.is_final() && !state.status().is_final() {
+            state.phase = Phase::Ended(task.status);
+            state.attempt = record.attempt;
+            state.claim = Some(Claim::new(
                 task.provider,
                 None,
                 Hold::Unwatched,
@@ -242,17 +255,17 @@ impl Job {
             ..Self::new(
                 task.id,
                 lane,
-                work,
+                state,
                 Subject::Task(Box::new(task)),
                 placement,
             )
         }
     }
 
-    /// The job of a direct task, whose state follows from its status alone.
+    /// Creates the job for a direct task, whose state follows from its status alone.
     #[must_use]
     pub fn direct(task: Task) -> Self {
-        let mut work = Work::new(
+        let mut state = Work::new(
             Policy {
                 is_named: true,
                 ..Policy::default()
@@ -261,13 +274,13 @@ impl Job {
         );
 
         if task.status != TaskStatus::Pending {
-            work.phase = if task.status.is_final() {
+            state.phase = if task.status.is_final() {
                 Phase::Ended(task.status)
             } else {
                 Phase::Claimed
             };
-            work.attempt = 1;
-            work.claim = Some(Claim::new(
+            state.attempt = 1;
+            state.claim = Some(Claim::new(
                 task.provider,
                 None,
                 Hold::Unwatched,
@@ -282,7 +295,7 @@ impl Job {
             ..Self::new(
                 task.id,
                 lane,
-                work,
+                state,
                 Subject::Task(Box::new(task)),
                 Placement::Direct,
             )
@@ -294,7 +307,7 @@ impl Job {
         matches!(self.placement, Placement::Direct)
     }
 
-    /// Puts a direct task into its provider's lane.
+    /// Converts a direct task into a queued task in its provider's lane.
     pub fn enqueue(&mut self) {
         let Subject::Task(task) = &mut self.subject else {
             return;
@@ -313,15 +326,13 @@ impl Job {
         self.is_changed = true;
     }
 
-    /// Gives a new task its place in a conversation. A held one cannot be claimed before
-    /// [`Signal::Begin`].
-    ///
-    /// [`Signal::Begin`]: super::event::Signal::Begin
+    /// Adds a new task to a conversation. If `must_wait` is set, the task cannot be claimed until
+    /// the earlier turns have ended.
     pub(crate) fn make_turn(
         &mut self,
         conversation: ConversationId,
         previous: Option<TaskId>,
-        is_held: bool,
+        must_wait: bool,
     ) {
         let Subject::Task(task) = &mut self.subject else {
             return;
@@ -335,12 +346,12 @@ impl Job {
             previous,
             ..Links::default()
         };
-        self.hold_if(is_held);
+        self.hold_if(must_wait);
     }
 
-    /// Makes a new task wait for [`Signal::Begin`] if `is_held`, and notes its record as the
-    /// submitted one.
-    pub fn hold_if(&mut self, is_held: bool) {
+    /// If `must_wait` is set, blocks a new task until the tasks before it have ended. In either
+    /// case, saves the current record as the one that was submitted.
+    pub fn hold_if(&mut self, must_wait: bool) {
         let Subject::Task(task) = &mut self.subject else {
             return;
         };
@@ -348,7 +359,7 @@ impl Job {
             return;
         };
 
-        if is_held && !task.status.is_final() {
+        if must_wait && !task.status.is_final() {
             record.waits.is_withheld = true;
             record.waits.paused_at = Some(task.created_at);
             self.work.waits = record.waits.clone();
@@ -358,41 +369,45 @@ impl Job {
         self.as_created = Some(Arc::new(Task::clone(task)));
     }
 
-    /// The conversation that it is a turn of.
+    /// Returns the conversation if this job is one of its turns.
     #[must_use]
     pub fn turn_of(&self) -> Option<ConversationId> {
         self.task()?.turn_of()
     }
 
-    /// In a turn, `input_needed` asks one question, with the report's message as its prompt.
+    /// In a turn, converts a progress report with `input_needed` into a question, whose prompt is
+    /// the report's message. Returns `None` if the event needs no conversion.
     #[must_use]
     pub fn as_question(&self, event: &Event) -> Option<Event> {
-        let Event::Call(worker, attempt, act) = event else {
+        let Event::Call(worker, attempt, action) = event else {
             return None;
         };
 
         self.turn_of()?;
-        let mut wait = match act {
-            Act::Wait(wait) if wait.questions.is_empty() => wait.clone(),
-            Act::Renew(_) => Box::new(Wait::new(act.clone())),
+        let mut request = match action {
+            Act::Wait(request) if request.questions.is_empty() => request.clone(),
+            Act::Renew(_) => Box::new(Wait::new(action.clone())),
             _ => return None,
         };
-        let Act::Renew(report) = &mut wait.act else {
+        let Act::Renew(report) = &mut request.act else {
             return None;
         };
 
-        report.input_needed.take().filter(|is_needed| *is_needed)?;
+        if report.input_needed.take() != Some(true) {
+            return None;
+        }
+
         if !self.work.waits.is_asking() {
-            wait.questions.push(Question::input(
+            request.questions.push(Question::input(
                 format!("input-{}", self.work.waits.count + 1),
                 report.message.clone(),
             ));
         }
 
-        Some(Event::Call(*worker, *attempt, Act::Wait(wait)))
+        Some(Event::Call(*worker, *attempt, Act::Wait(request)))
     }
 
-    /// Whether the job's effects include its end.
+    /// Returns whether one of the events applied since loading has ended the job.
     #[must_use]
     pub fn has_just_ended(&self) -> bool {
         self.effects
@@ -408,17 +423,19 @@ impl Job {
         }
     }
 
-    /// The task's queue record.
+    /// Returns the task's queue record.
     #[must_use]
     pub fn record(&self) -> Option<&QueueRecord> {
         self.task()?.queue.as_deref()
     }
 
-    /// Applies an event.
+    /// Applies an event, and updates the task's record to match. `jitter` is a random number that
+    /// varies the delay before a retry.
     ///
     /// # Errors
-    /// Those of the state machine; `not_found` for an agent that never held the task.
-    pub fn apply(&mut self, event: &Event, now: Timestamp, chance: u8) -> Result<(), Refusal> {
+    /// Fails if the state machine rejects the event. An agent that has never claimed the task gets
+    /// `not_found`.
+    pub fn apply(&mut self, event: &Event, now: Timestamp, jitter: u8) -> Result<(), Refusal> {
         if let Some((task, record)) = self.task().zip(self.record()) {
             match event {
                 Event::Call(worker, ..)
@@ -431,8 +448,8 @@ impl Job {
                 {
                     return Err(ErrorCode::NotFound.into());
                 }
-                Event::Call(_, _, Act::Wait(wait)) => {
-                    task.check_charge(wait.charged.unwrap_or_default())?
+                Event::Call(_, _, Act::Wait(request)) => {
+                    task.check_charge(request.charged.unwrap_or_default())?
                 }
                 Event::Refused(agent, _) if *agent != task.provider => {
                     return Err(ErrorCode::NotFound.into());
@@ -443,15 +460,16 @@ impl Job {
                 Event::AddRetriedChild(_) if record.is_erased => {
                     return Err(ErrorCode::NotFound.into());
                 }
-                // The task's next provider would become a party to the children.
+                // Reassigning is forbidden, because the new provider would gain access to the
+                // children.
                 Event::Reassign { .. } if record.links.has_children => {
                     return Err(Refusal::saying(
                         ErrorCode::TaskNotActive,
                         "a task with children cannot be reassigned",
                     ));
                 }
-                // Setting the same totals wakes the stopped tasks, and withdraws a question that
-                // they may no longer need.
+                // After a refund, the budget may no longer be spent. Setting its current totals
+                // again wakes the stopped tasks, and withdraws the request for more budget.
                 Event::Signal(Signal::Refunded(owner))
                     if *owner == position::owner_of(task)
                         && task.paid_limit().is_some()
@@ -461,41 +479,52 @@ impl Job {
                         .budget()
                         .map(|(budget, waits)| budget.total(waits))
                         .unwrap_or_default();
-                    return self.apply(&Event::Signal(Signal::ChangeBudget(totals)), now, chance);
+                    return self.apply(&Event::Signal(Signal::ChangeBudget(totals)), now, jitter);
                 }
-                Event::Reassign { .. } => _ = task.status.after(TaskAction::Reassign)?,
+                Event::Reassign { .. } => {
+                    task.status.after(TaskAction::Reassign)?;
+                }
                 _ => {}
             }
         }
 
-        let holding = |work: &Work| work.held().map(|claim| (claim.socket, claim.hold));
-        let before = holding(&self.work);
+        let claim_liveness = |state: &Work| state.held().map(|claim| (claim.socket, claim.hold));
+        let liveness_before = claim_liveness(&self.work);
 
-        // Jitter differs per job, or jobs that fail together would retry together.
-        let (effects, answer) = self.work.after(event, now, chance ^ self.id.as_bytes()[15]);
-        self.has_moved |= before != holding(&self.work);
-        let is_outdated = |record: &QueueRecord| {
-            record.input_needed != self.work.input_needed
-                || record.waits != self.work.waits
-                || self
-                    .work
-                    .restored_at
-                    .is_some_and(|at| record.restored_at != Some(at))
-                || !record.links.has_children && !self.work.children.is_empty()
-        };
+        // The jitter differs per job, or jobs that fail together would also retry together.
+        let job_jitter = jitter ^ self.id.as_bytes()[15];
+        let (effects, result) = self.work.after(event, now, job_jitter);
+        self.has_moved |= liveness_before != claim_liveness(&self.work);
 
-        if !effects.is_empty() || self.record().is_some_and(is_outdated) {
+        if !effects.is_empty() || self.is_record_outdated() {
             self.update_task(&effects, now);
             self.update_record(&effects);
         }
 
         self.effects.extend(effects);
-        answer
+        result
+    }
+
+    /// Returns whether the state has changes that the queue record must copy. Some changes have no
+    /// effect to announce them.
+    fn is_record_outdated(&self) -> bool {
+        let Some(record) = self.record() else {
+            return false;
+        };
+
+        let state = &self.work;
+        record.input_needed != state.input_needed
+            || record.waits != state.waits
+            || state
+                .restored_at
+                .is_some_and(|at| record.restored_at != Some(at))
+            || !record.links.has_children && !state.children.is_empty()
     }
 
     /// Applies a signal that has no effect on other tasks.
     pub(crate) fn take_signal(&mut self, signal: Signal, now: Timestamp) {
-        let _never_refused = self.apply(&Event::Signal(signal), now, 0);
+        // A signal is never rejected.
+        let _ = self.apply(&Event::Signal(signal), now, 0);
     }
 
     fn update_task(&mut self, effects: &[Effect], now: Timestamp) {
@@ -526,23 +555,25 @@ impl Job {
                 Effect::Reported(report)
                     if report.percent.is_some() || report.message.is_some() =>
                 {
-                    let before = task.progress.as_ref().map(|progress| progress.percent);
-                    let percent = report.percent.or(before).or(Percent::new(0.0));
+                    let previous_percent = task.progress.as_ref().map(|progress| progress.percent);
+                    let percent = report.percent.or(previous_percent).or(Percent::new(0.0));
                     task.progress = percent.map(|percent| Progress {
                         percent,
                         message: report.message.clone(),
                     });
                 }
-                Effect::Ended(ending, _) => {
-                    let (output, error) = ending.documents();
+                Effect::Ended(outcome, _) => {
+                    let (output, error) = outcome.documents();
                     task.output = output.cloned();
                     task.error = error.cloned();
-                    task.status = ending.status;
+                    task.status = outcome.status;
                     task.ended_at = Some(task.updated_at);
                 }
                 Effect::Charge(total) => self.charges.extend(task.charge(*total, now)),
                 Effect::Settle => {
-                    (self.settlement, task.payment.escrow) = task.settlement(task.status, now)
+                    let (entry, escrow) = task.settlement(task.status, now);
+                    self.settlement = entry;
+                    task.payment.escrow = escrow;
                 }
                 _ => {}
             }
@@ -574,22 +605,22 @@ impl Job {
         for effect in effects {
             match effect {
                 Effect::Claimed(agent) => {
-                    record.workers.retain(|known| known != agent);
+                    record.workers.retain(|worker| worker != agent);
                     record.workers.truncate(WORKERS_MAX - 1);
                     record.workers.insert(0, *agent);
                     record.handoff = record.handoff.and(Some(HandoffStage::Accepted));
                 }
                 Effect::Requeued(_, _, at, _) => record.available_at = *at,
                 Effect::Reassigned { provider, .. } => {
-                    let audience = std::mem::replace(
-                        &mut record.terms.audience,
-                        QueueAudience::Provider(*provider),
-                    );
-                    record.handoff = record.handoff.filter(|_| audience == record.terms.audience);
+                    let new_audience = QueueAudience::Provider(*provider);
+                    let has_audience_changed = record.terms.audience != new_audience;
+                    record.terms.audience = new_audience;
+                    if has_audience_changed {
+                        record.handoff = None;
+                    }
 
-                    // An agent keeps its own step records.
-                    if audience != record.terms.audience && record.workers.first() != Some(provider)
-                    {
+                    // Step records are kept only if the task stays with the agent that wrote them.
+                    if has_audience_changed && record.workers.first() != Some(provider) {
                         record.recorded = None;
                         self.work.completed_steps = None;
                         record.continues.clear();
@@ -612,15 +643,21 @@ impl Job {
         }
     }
 
-    /// Why an attempt was revoked; `None` if it is still active or the worker ended it.
+    /// Returns why an attempt's claim was taken away. Returns `None` if the attempt is still
+    /// active, or if the worker ended it.
     #[must_use]
     pub fn why_revoked(&self, attempt: u32) -> Option<Reason> {
         #[derive(Deserialize)]
         struct Error {
             r#type: String,
         }
-        if let Some(used) = self.work.tries.iter().find(|used| used.attempt == attempt) {
-            return Some(used.reason).filter(|reason| *reason != Reason::Failed);
+        if let Some(failed_attempt) = self
+            .work
+            .tries
+            .iter()
+            .find(|failed_attempt| failed_attempt.attempt == attempt)
+        {
+            return Some(failed_attempt.reason).filter(|reason| *reason != Reason::Failed);
         }
 
         let is_newest = attempt == self.work.attempt;
@@ -628,13 +665,13 @@ impl Job {
             TaskStatus::Cancelled => Some(Reason::Cancelled),
             TaskStatus::Failed if self.record()?.is_dead_letter => {
                 let error: Error = self.task()?.error.as_ref()?.parse().ok()?;
-                Some(
-                    if [DEADLINE_EXCEEDED, INPUT_EXPIRED].contains(&error.r#type.as_str()) {
-                        Reason::Deadline
-                    } else {
-                        Reason::Lease
-                    },
-                )
+                let has_timed_out =
+                    [DEADLINE_EXCEEDED, INPUT_EXPIRED].contains(&error.r#type.as_str());
+                Some(if has_timed_out {
+                    Reason::Deadline
+                } else {
+                    Reason::Lease
+                })
             }
             TaskStatus::Completed | TaskStatus::Failed => (!is_newest).then_some(Reason::Lease),
             TaskStatus::InProgress if is_newest => None,

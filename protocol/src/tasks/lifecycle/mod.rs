@@ -1,20 +1,21 @@
-//! The life cycle of every task, as one pure state machine: a state and an event in, a new state
-//! and effects out.
+//! The life cycle of every task, as a pure state machine. It takes a state and an event, and
+//! returns the new state and a list of effects to store and publish.
 //!
-//! A *queued* task is claimed by one worker at a time. A *direct* task names its provider and has
-//! no queue terms, so its state follows from its status alone. It becomes a queued task when its
-//! provider's pool claims it.
+//! A *job* is an entry in a queue, which is usually a task and sometimes a realtime message. A
+//! *queued* task is claimed by one worker at a time. A *direct* task is sent straight to one agent,
+//! so its state follows from its status alone. A direct task becomes a queued task if that agent
+//! runs a pool of workers.
 //!
-//! A *claim* is one worker's hold on a task. Claims are numbered from 1; that number is the
-//! *attempt*. A *try* is an attempt that failed or was lost.
+//! A *claim* is one worker's exclusive right to run a job. Each claim starts a new *attempt*, and
+//! attempts are numbered from 1. An attempt that fails or is lost uses up one of the job's *tries*.
 //!
 //! # Layout
-//! * [`state`], [`event`] and [`machine`]: phases, claims, timeouts and retries
-//! * [`signals`]: what a task's changes mean for related tasks
-//! * [`suspects`]: which of a lost worker's jobs is charged a try
-//! * [`job`]: the entry point, which keeps a task's record in step with its state
-//! * [`history`]: what the effects add to timelines and to workers' records; [`periods`]: how a
-//!   timeline reads
+//! * [`job`] is the entry point. It keeps a task's record consistent with its state.
+//! * [`state`], [`event`] and [`machine`] define the state machine.
+//! * [`signals`] derives the notifications for related tasks from a task's changes.
+//! * [`suspects`] decides which of a lost worker's jobs uses up a try.
+//! * [`history`] derives timeline entries and workers' statistics from the effects.
+//! * [`periods`] summarises a timeline as periods of queueing, running and waiting.
 
 pub mod event;
 pub mod history;

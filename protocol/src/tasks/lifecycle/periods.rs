@@ -1,5 +1,5 @@
-//! Reads a timeline as the periods that a task spent queued, with a worker or waiting. The console
-//! and traces show them.
+//! Summarises a task's timeline as the periods that it spent queued, running or waiting. The
+//! console and traces show these periods.
 
 use serde::Serialize;
 
@@ -67,7 +67,7 @@ impl Period {
         }
     }
 
-    /// The reason, for people.
+    /// Returns the reason as text for people.
     #[must_use]
     pub fn explanation(&self) -> String {
         let in_words = |reason| match reason {
@@ -102,16 +102,17 @@ impl Period {
     }
 }
 
-/// In the order of their beginnings. They follow each other, except that a question can be open during another period.
+/// Converts a timeline to periods, ordered by their start times. Periods do not overlap, except
+/// that a wait for an answer can run alongside another period.
 #[must_use]
 pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
     let mut periods: Vec<Period> = Vec::new();
-    let mut current = 0;
-    let mut attempts = 0;
+    let mut current_index = 0;
+    let mut attempt_count = 0;
     for entry in timeline {
-        let begin = |kind, reason| Some(Period::new(kind, entry.at, reason));
+        let start_period = |kind, reason| Some(Period::new(kind, entry.at, reason));
         let event = entry.event.trim_start_matches("task_");
-        let is_asking = |period: &Period| {
+        let is_open_question = |period: &Period| {
             period.ended_at.is_none()
                 && period
                     .reason
@@ -119,58 +120,60 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
                     .is_some_and(|reason| reason.contains("input"))
         };
 
-        let next = match event {
-            "created" | "woken" | "reassigned" => begin(PeriodKind::Queued, entry.reason.clone()),
-            "requeued" => begin(PeriodKind::Queued, Some("retry".into())),
-            "parked" => begin(PeriodKind::Waiting, entry.reason.clone()),
-            "held" => begin(PeriodKind::Waiting, entry.reason.clone()).map(|period| Period {
-                message: entry.message.clone(),
-                ..period
-            }),
+        let next_period = match event {
+            "created" | "woken" | "reassigned" => {
+                start_period(PeriodKind::Queued, entry.reason.clone())
+            }
+            "requeued" => start_period(PeriodKind::Queued, Some("retry".into())),
+            "parked" => start_period(PeriodKind::Waiting, entry.reason.clone()),
+            "held" => {
+                start_period(PeriodKind::Waiting, entry.reason.clone()).map(|period| Period {
+                    message: entry.message.clone(),
+                    ..period
+                })
+            }
             "claimed" | "started" => {
-                attempts += 1;
+                attempt_count += 1;
                 Some(Period {
-                    number: Some(attempts),
+                    number: Some(attempt_count),
                     agent_id: entry.agent_id,
                     worker_name: entry.worker_name.clone(),
                     ..Period::new(PeriodKind::Attempt, entry.at, None)
                 })
             }
             "completed" | "failed" | "cancelled" => None,
-            "input_needed" if !periods.last().is_some_and(is_asking) => {
-                periods.extend(begin(PeriodKind::Waiting, Some("input".into())));
+            "input_needed" if !periods.last().is_some_and(is_open_question) => {
+                periods.extend(start_period(PeriodKind::Waiting, Some("input".into())));
                 continue;
             }
-            "answered" if entry.reason.is_none() && periods.len() > current + 1 => {
-                periods
-                    .last_mut()
-                    .into_iter()
-                    .for_each(|question| question.ended_at = Some(entry.at));
+            "answered" if entry.reason.is_none() && periods.len() > current_index + 1 => {
+                if let Some(question_period) = periods.last_mut() {
+                    question_period.ended_at = Some(entry.at);
+                }
                 continue;
             }
             _ => continue,
         };
 
         // The parked period covers the same wait, so drop the question's own period.
-        periods.pop_if(|question| event == "parked" && is_asking(question));
+        periods.pop_if(|question| event == "parked" && is_open_question(question));
         for period in periods
             .iter_mut()
-            .skip(current)
+            .skip(current_index)
             .filter(|period| period.ended_at.is_none())
         {
             period.ended_at = Some(entry.at);
             if period.kind == PeriodKind::Attempt {
-                period.reason = entry
-                    .reason
-                    .clone()
-                    .filter(|_| event == "requeued")
-                    .or_else(|| Some(event.into()));
+                period.reason = match &entry.reason {
+                    Some(reason) if event == "requeued" => Some(reason.clone()),
+                    _ => Some(event.into()),
+                };
                 period.message.clone_from(&entry.message);
             }
         }
 
-        current = periods.len();
-        periods.extend(next);
+        current_index = periods.len();
+        periods.extend(next_period);
     }
 
     periods

@@ -1,137 +1,146 @@
-//! What the effects of one task mean for its ancestors and children.
+//! Derives signals from a task's changes. A signal is an internal notification to a related task,
+//! for example to a parent whose child has ended. It is applied in the same transaction as the
+//! change.
 
 use super::event::{Effect, Signal};
 use super::job::Job;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::tasks::position::owner_of;
+use crate::tasks::record::links::Links;
 use crate::tasks::record::questions::{Answer, AnsweredBy, forwarded_id, original_id};
 use crate::tasks::record::{Ending, Task, TaskStatus};
 
-/// The signals that one of a job's effects sends, each with its receiver.
+/// Returns the signals that one of a job's effects causes, each with the id of its receiver.
 #[must_use]
 pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
     let Some(links) = job.record().map(|record| &record.links) else {
         return Vec::new();
     };
 
-    // The root gets the questions themselves; the others only stop their deadlines.
-    let to_ancestors = |for_root: Signal| {
-        let between = links.ancestors.iter().skip(1);
-        let between = between.map(|task| {
-            (
-                *task,
-                Signal::DescendantAsks(job.id, job.work.waits.is_asking()),
-            )
-        });
-        links
-            .root()
-            .map(|root| (root, for_root))
-            .into_iter()
-            .chain(between)
-            .collect()
-    };
-
-    let renamed = |answer: &Answer, question| {
-        Box::new(Answer {
-            question,
-            ..answer.clone()
-        })
-    };
-
     match effect {
-        Effect::Asked(questions, expires_at) => to_ancestors(Signal::Ask(
-            questions
+        Effect::Asked(questions, expires_at) => {
+            let copies = questions
                 .iter()
                 .map(|question| question.forwarded(job.id))
-                .collect(),
-            *expires_at,
-        )),
-        // A task shows the question of a budget as if it were its own descendant.
+                .collect();
+            question_signals(job, links, Signal::Ask(copies, *expires_at))
+        }
         Effect::Answered {
             answer,
             by,
             descendant,
             ..
-        } if descendant.is_none_or(|task| task == job.id) => to_ancestors(Signal::Answer(
-            renamed(answer, forwarded_id(job.id, &answer.question)),
-            *by,
-        )),
-        Effect::Answered {
-            answer,
-            by,
-            descendant: Some(task),
-            ..
-        } => {
-            vec![(
-                *task,
-                Signal::Answer(
-                    renamed(answer, original_id(&answer.question).to_owned()),
-                    *by,
-                ),
-            )]
-        }
-        Effect::NeedsTime(ms) => links
-            .ancestors
-            .iter()
-            .map(|task| (*task, Signal::NeedsTime(*ms)))
-            .collect(),
-        Effect::Sleeps(ms) => links
-            .ancestors
-            .iter()
-            .map(|task| (*task, Signal::DescendantSleeps(*ms)))
-            .collect(),
-        Effect::Resumed(tasks) => tasks.iter().map(|task| (*task, Signal::Resume)).collect(),
-        Effect::QuestionsWithdrawn => to_ancestors(Signal::Withdraw(job.id)),
-        Effect::QuestionExpired(question) => {
-            let error = Some(Json::of("the question has expired"));
+        } => match descendant {
+            // A forwarded question was answered on the root, so pass the answer down.
+            Some(asking_task) if *asking_task != job.id => {
+                let answer = with_question_id(answer, original_id(&answer.question).to_owned());
+                vec![(*asking_task, Signal::Answer(answer, *by))]
+            }
+            // This includes a question about a budget, which names the task as its own descendant.
+            _ => {
+                let answer = with_question_id(answer, forwarded_id(job.id, &answer.question));
+                question_signals(job, links, Signal::Answer(answer, *by))
+            }
+        },
+        Effect::QuestionsWithdrawn => question_signals(job, links, Signal::Withdraw(job.id)),
+        Effect::QuestionExpired(question_id) => {
             let answer = Answer {
-                question: forwarded_id(job.id, question),
-                error,
+                question: forwarded_id(job.id, question_id),
+                error: Some(Json::of("the question has expired")),
                 ..Answer::default()
             };
-            to_ancestors(Signal::Answer(Box::new(answer), AnsweredBy::Default))
+            question_signals(
+                job,
+                links,
+                Signal::Answer(Box::new(answer), AnsweredBy::Default),
+            )
         }
+        Effect::NeedsTime(ms) => send_to_all(&links.ancestors, &Signal::NeedsTime(*ms)),
+        Effect::Sleeps(ms) => send_to_all(&links.ancestors, &Signal::DescendantSleeps(*ms)),
+        Effect::Resumed(task_ids) => send_to_all(task_ids, &Signal::Resume),
         Effect::Steps(_, writes) => {
-            let children = writes.withdrawn().filter_map(|record| record.child);
             let error =
                 Ending::cancelled(Some("the parent task no longer needs this task")).document;
-            let open = children.filter(|child| job.work.children.contains(child));
-            open.map(|child| (child, Signal::Cancel(error.clone())))
+            writes
+                .withdrawn()
+                .filter_map(|record| record.child)
+                .filter(|child| job.work.children.contains(child))
+                .map(|child| (child, Signal::Cancel(error.clone())))
                 .collect()
         }
-        Effect::Ended(ending, _) => {
-            let signal = if job.task().is_some_and(Task::was_stopped_by_failure) {
-                Signal::Orphan
-            } else {
-                Signal::Cancel
-            };
-            let cancel = |child: &TaskId| {
-                (
-                    *child,
-                    signal(Ending::cancelled(Some("its parent has ended")).document),
-                )
-            };
-
-            let has_completed = ending.status == TaskStatus::Completed;
-            let orphans = job.work.children.iter().filter(|_| !has_completed);
-            let refunded_to = job.task().filter(|task| task.is_refunded()).map(owner_of);
-            orphans
-                .map(cancel)
-                .chain(job.next_cleanup().map(|next| (next, Signal::Begin)))
-                .chain(
-                    links
-                        .parent()
-                        .map(|parent| (parent, Signal::ChildEnded(job.id, has_completed))),
-                )
-                .chain(
-                    links
-                        .ancestors
-                        .iter()
-                        .filter_map(|task| Some((*task, Signal::Refunded(refunded_to?)))),
-                )
-                .collect()
-        }
+        Effect::Ended(outcome, _) => end_signals(job, links, outcome),
         _ => Vec::new(),
     }
+}
+
+fn send_to_all(receivers: &[TaskId], signal: &Signal) -> Vec<(TaskId, Signal)> {
+    receivers
+        .iter()
+        .map(|receiver| (*receiver, signal.clone()))
+        .collect()
+}
+
+fn with_question_id(answer: &Answer, question_id: String) -> Box<Answer> {
+    Box::new(Answer {
+        question: question_id,
+        ..answer.clone()
+    })
+}
+
+/// Returns the signals for a change to a task's questions. The root task receives the change
+/// itself. The other ancestors only learn whether questions are open, so that they can pause their
+/// deadlines.
+fn question_signals(job: &Job, links: &Links, signal_for_root: Signal) -> Vec<(TaskId, Signal)> {
+    let Some((root, other_ancestors)) = links.ancestors.split_first() else {
+        return Vec::new();
+    };
+
+    let has_open_questions = job.work.waits.is_asking();
+    let mut signals = vec![(*root, signal_for_root)];
+    for ancestor in other_ancestors {
+        signals.push((
+            *ancestor,
+            Signal::DescendantAsks(job.id, has_open_questions),
+        ));
+    }
+    signals
+}
+
+/// Returns the signals for the end of a task.
+fn end_signals(job: &Job, links: &Links, outcome: &Ending) -> Vec<(TaskId, Signal)> {
+    let has_completed = outcome.status == TaskStatus::Completed;
+    let mut signals = Vec::new();
+
+    // The children of a completed task keep running.
+    if !has_completed {
+        let has_failed = job.task().is_some_and(Task::was_stopped_by_failure);
+        for child in &job.work.children {
+            let error = Ending::cancelled(Some("its parent has ended")).document;
+            let signal = if has_failed {
+                Signal::Orphan(error)
+            } else {
+                Signal::Cancel(error)
+            };
+            signals.push((*child, signal));
+        }
+    }
+
+    if let Some(next_cleanup) = job.next_cleanup() {
+        signals.push((next_cleanup, Signal::Begin));
+    }
+    if let Some(parent) = links.parent() {
+        signals.push((parent, Signal::ChildEnded(job.id, has_completed)));
+    }
+
+    if let Some(task) = job.task()
+        && task.is_refunded()
+    {
+        let owner = owner_of(task);
+        for ancestor in &links.ancestors {
+            signals.push((*ancestor, Signal::Refunded(owner)));
+        }
+    }
+
+    signals
 }

@@ -1,4 +1,5 @@
-//! The state of a job: phase, claim, timeouts and failed attempts.
+//! The state of a job, which is a task or a realtime message in a queue. It consists of the job's
+//! phase, its claim (one worker's exclusive right to run it), its timeouts and its failed attempts.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,22 +13,28 @@ use crate::tasks::record::policy::Policy;
 use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::waits::Waits;
 
-/// A job's lifecycle phase. Only `Queued` is assigned to workers, and only `Claimed` holds a slot.
+/// After a restore from a backup, attempt numbers jump by a multiple of this number.
+pub(super) const RESTORE_ATTEMPT_GAP: u32 = 1_000;
+
+/// A job's phase. Only a `Queued` job is assigned to a worker, and only a `Claimed` job occupies
+/// one of the worker's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Not claimable before this time.
+    /// The job cannot be claimed before this time.
     Delayed(Timestamp),
     Queued,
     Claimed,
-    /// A turn or a cleanup that waits for those before it. Once they have ended, it is delayed
-    /// until this time.
+    /// A conversation turn or a cleanup task is waiting for the tasks before it. Once they have
+    /// ended, it is still delayed until this time.
     Held(Timestamp),
-    /// The task waits without a worker: for answers, children or a time.
+    /// The task has no worker, and is waiting for answers, children, an event or a time.
     Parked,
-    /// A rule has no room for the task, which is in this wait lane meanwhile.
+    /// A rule does not allow the task to start yet, so it waits in this separate queue (a wait
+    /// lane).
     Limited(Lane),
-    /// The task is completed, and paid for at this time at the latest.
+    /// The task has completed. The provider is paid at this time, unless the client accepts the
+    /// result earlier.
     InReview(Timestamp),
     Ended(TaskStatus),
 }
@@ -36,48 +43,55 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {
-    /// An open socket on this holder's node, which also enforces the inactivity timeout.
+    /// An open socket on the node with this id. That node also enforces the inactivity timeout.
     Socket(u64),
     /// The socket closed; the worker may reconnect until this time.
     Grace(Timestamp),
     /// A lease in milliseconds, renewed by each call.
     Lease(i64),
-    /// Never expires: a named provider works without a lease.
+    /// The claim never expires. This applies to a provider that the task names, and that works
+    /// without a lease.
     Unwatched,
 }
 
-/// The newest attempt, unless it was given up.
+/// A worker's exclusive right to run one attempt of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub agent: AgentId,
-    /// The id of the socket that has or had it.
+    /// The id of the worker's socket, which may have closed.
     pub socket: Option<u64>,
     pub hold: Hold,
     /// The time of the last call recorded in the store.
     pub heard_at: Timestamp,
-    /// When a node served again after a time in which the worker could not be heard.
+    /// When the server came back after an outage, during which the worker's calls could not be
+    /// received.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_at: Option<Timestamp>,
-    /// The worker's load: known from the start for a lease, and for a socket once the socket is
-    /// lost.
+    /// How many jobs the worker had. For a lease, this is set when the job is claimed. For a
+    /// socket, it is set when the socket is lost.
     #[serde(default)]
     pub load: Load,
 }
 
 impl Claim {
     #[must_use]
-    pub fn new(agent: AgentId, socket: Option<u64>, hold: Hold, heard_at: Timestamp) -> Self {
+    pub fn new(
+        agent: AgentId,
+        socket: Option<u64>,
+        liveness: Hold,
+        last_seen_at: Timestamp,
+    ) -> Self {
         Self {
             agent,
             socket,
-            hold,
-            heard_at,
+            hold: liveness,
+            heard_at: last_seen_at,
             resumed_at: None,
             load: Load::default(),
         }
     }
 
-    /// The time from which the worker's silence counts.
+    /// Returns the time from which the worker's inactivity is measured.
     #[must_use]
     pub fn silent_since(&self) -> Timestamp {
         self.resumed_at
@@ -85,7 +99,7 @@ impl Claim {
     }
 }
 
-/// Since when a node has been able to hear workers without a break.
+/// The period during which a node has been able to receive workers' calls without interruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Serving {
     pub since: Timestamp,
@@ -93,7 +107,8 @@ pub struct Serving {
     pub grace_ms: i64,
 }
 
-/// An attempt that failed or was lost, as the error of a dead letter shows it.
+/// An attempt that failed or was lost. These are listed in the error of a job that runs out of
+/// tries or time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedAttempt {
     pub attempt: u32,
@@ -102,7 +117,8 @@ pub struct FailedAttempt {
     pub ended_at: Timestamp,
     pub reason: Reason,
     pub message: String,
-    /// How many other jobs could have caused this loss. With any, it uses no try.
+    /// How many other jobs could have crashed the worker. If there are any, this attempt does not
+    /// use up a try.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lost_with: u32,
 }
@@ -121,58 +137,61 @@ pub struct Work {
     pub attempt: u32,
     /// The newest claim. Kept when lost, since its worker may return before another claims the job.
     pub claim: Option<Claim>,
-    /// Failed and lost attempts.
+    /// The attempts that failed or were lost.
     pub tries: Vec<FailedAttempt>,
-    /// The error of the last attempt that failed, whole.
+    /// The complete error of the last attempt that failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<Json>,
-    /// Why the newest attempt's output was last refused.
+    /// Why the newest attempt's output was most recently rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) refusal: Option<String>,
-    /// Whether the worker waits for the client.
+    /// Whether the worker is waiting for the client's input.
     pub input_needed: bool,
     /// The attempt that last sent output on the task's channel.
     pub(super) output_of: u32,
-    /// Workers excluded until a given time: a socket, or an agent without one.
+    /// The workers that may not claim the job for now. Each entry has the agent, its socket if any,
+    /// and the time at which the exclusion ends.
     #[serde(rename = "shunned")]
     pub(super) excluded: Vec<(AgentId, Option<u64>, Timestamp)>,
-    /// Stored in the task's record.
+    /// This field is stored in the task's record rather than with the rest of the state.
     #[serde(skip)]
     pub waits: Waits,
-    /// Those that are open.
+    /// The child tasks that have not ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub children: Vec<TaskId>,
-    /// The client's messages that answered no question, oldest first.
+    /// The steering messages, which are the client's messages that did not answer a question. The
+    /// oldest is first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steering: Vec<MessageId>,
-    /// The terms of the newest steering message's sender, for the turn that untaken messages
-    /// become.
+    /// The tags, claims and budget of the sender of the newest steering message. They apply to the
+    /// new conversation turn that is created if the worker leaves messages unread.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steered_by: Option<Box<SenderTerms>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancellation: Option<(Timestamp, Json)>,
-    /// The version that the newest claim's worker has declared.
+    /// The handler version that the newest claim's worker declared.
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: Option<u32>,
-    /// How many of the task's operations had completed when an attempt last ended; `None` if it had
-    /// no records.
+    /// How many of the task's steps had completed when an attempt last ended. It is `None` if the
+    /// task had no step records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub completed_steps: Option<u32>,
-    /// The tag whose values take turns in the job's lane.
+    /// The name of the tag by which jobs are grouped for fair queueing. Jobs with different values
+    /// are interleaved.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fair_tag: Option<String>,
     /// When the store was last restored while this job was open.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_at: Option<Timestamp>,
-    /// New attempts get numbers above this one. A restore skips the numbers that workers may still
-    /// hold.
+    /// New attempts get numbers above this number. A restore raises it in order to skip numbers
+    /// that workers may still be using.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) attempt_floor: u32,
 }
 
 impl Work {
-    /// A job that has never been claimed.
+    /// Creates the state of a job that has never been claimed.
     #[must_use]
     pub fn new(policy: Policy, phase: Phase) -> Self {
         Self {
@@ -199,7 +218,7 @@ impl Work {
         }
     }
 
-    /// The task status that clients see.
+    /// Returns the task status that clients see.
     #[must_use]
     pub const fn status(&self) -> TaskStatus {
         match self.phase {
@@ -214,13 +233,43 @@ impl Work {
         }
     }
 
-    /// The active claim.
+    /// Returns the claim if a worker is currently running the job.
     #[must_use]
     pub fn held(&self) -> Option<Claim> {
-        self.claim.filter(|_| self.phase == Phase::Claimed)
+        if self.phase == Phase::Claimed {
+            self.claim
+        } else {
+            None
+        }
     }
 
-    /// When the active claim expires unless renewed.
+    /// Returns whether the newest attempt is the first one that the store knows of.
+    #[must_use]
+    pub const fn is_first_attempt(&self) -> bool {
+        self.attempt_floor.is_multiple_of(RESTORE_ATTEMPT_GAP)
+            && self.attempt == self.attempt_floor + 1
+    }
+
+    pub(super) const fn is_unclaimed_since_restore(&self) -> bool {
+        self.attempt < self.attempt_floor
+    }
+
+    pub(super) const fn has_step_records(&self) -> bool {
+        self.completed_steps.is_some()
+    }
+
+    /// Returns whether the newest attempt has asked a question.
+    pub(super) const fn has_attempt_asked(&self) -> bool {
+        self.waits.asked_in == self.attempt
+    }
+
+    /// Returns whether the newest attempt's worker is waiting for answers. Losing such a worker
+    /// does not use up a try.
+    pub(super) fn is_attempt_awaiting_answers(&self) -> bool {
+        self.has_attempt_asked() && self.waits.is_asking()
+    }
+
+    /// Returns when the active claim expires unless it is renewed.
     #[must_use]
     pub fn lease_expires_at(&self) -> Option<Timestamp> {
         let claim = self.held()?;
@@ -231,8 +280,8 @@ impl Work {
         }
     }
 
-    /// Starts the claim's timeouts anew from when a node served again, if its worker was not heard
-    /// since.
+    /// Restarts the claim's timeouts from the end of the node's last outage, unless the worker has
+    /// been seen since. A worker must not lose its claim because the server was down.
     pub fn resume(&mut self, Serving { since, grace_ms }: Serving) {
         let Some(mut claim) = self.held() else { return };
         match claim.hold {
@@ -245,14 +294,14 @@ impl Work {
         self.claim = Some(claim);
     }
 
-    /// Whether an event may end the active claim without a result. The job must then know its
-    /// records.
+    /// Returns whether this event may end the active attempt without completing the job. If so, the
+    /// caller must first load the task's step progress.
     #[must_use]
     pub fn may_end_attempt(&self, event: &Event, now: Timestamp) -> bool {
         let may_end = match event {
             Event::Call(_, _, Act::Complete(_)) => false,
-            Event::Call(_, _, act) => act.ends_claim(),
-            Event::Confirm(_, heard_at) => heard_at.plus_ms(self.policy.quiet_ms) <= now,
+            Event::Call(_, _, action) => action.ends_claim(),
+            Event::Confirm(_, last_seen_at) => last_seen_at.plus_ms(self.policy.quiet_ms) <= now,
             Event::SocketLost { .. } | Event::HolderLost { .. } => true,
             Event::End(..)
             | Event::Disqualify(_)
@@ -261,30 +310,33 @@ impl Work {
             _ => false,
         };
 
-        // A batch can mark a task as cancelled before it ticks it.
-        may_end
-            || self.held().is_some()
-                && (*event == Event::Tick || self.due_at().is_some_and(|at| at <= now))
+        // A tick counts even if no timeout is due yet, because the same transaction may mark the
+        // task as cancelled before it applies the tick.
+        let may_time_out = || *event == Event::Tick || self.due_at().is_some_and(|at| at <= now);
+        may_end || self.held().is_some() && may_time_out()
     }
 
-    /// The failed and lost attempts that count against `tries_max`.
+    /// Counts the failed and lost attempts that count against `tries_max`.
     #[must_use]
     pub fn tries_used(&self) -> u32 {
-        self.tries.iter().filter(|used| used.lost_with == 0).count() as u32
+        self.tries
+            .iter()
+            .filter(|attempt| attempt.lost_with == 0)
+            .count() as u32
     }
 
-    /// If this job was lost together with others: how many such jobs, itself included, may share a
-    /// worker.
+    /// If this job may have crashed a worker, returns how many such jobs, including this one, may
+    /// run on one worker. See [`super::suspects`].
     #[must_use]
     pub fn suspect_limit(&self) -> Option<u32> {
-        let losses = self.tries.iter().filter(|used| used.lost_with > 0);
-        losses.map(|loss| limit_after(loss.lost_with)).min()
+        let shared_losses = self.tries.iter().filter(|attempt| attempt.lost_with > 0);
+        shared_losses.map(|loss| limit_after(loss.lost_with)).min()
     }
 
-    /// When the next timeout is due.
+    /// Returns when the next timeout is due.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
-        let own = match self.phase {
+        let phase_due_at = match self.phase {
             Phase::InReview(until) => return Some(until),
             Phase::Ended(_) => return None,
             Phase::Delayed(until) => Some(until),
@@ -292,13 +344,13 @@ impl Work {
             Phase::Held(_) | Phase::Parked => self.waits.wakes_at(),
         };
 
-        let budget_at = self.waits.budget.due_at();
+        let budget_due_at = self.waits.budget.due_at();
         let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
         [
-            own,
+            phase_due_at,
             self.deadline_at(),
             self.waits.expires_at(),
-            budget_at,
+            budget_due_at,
             cancelled_at,
         ]
         .into_iter()
@@ -306,24 +358,26 @@ impl Work {
         .min()
     }
 
-    /// `None` while the deadline stands still.
+    /// Returns the effective deadline, or `None` if there is none or it is paused.
     pub(super) fn deadline_at(&self) -> Option<Timestamp> {
+        if self.waits.paused_at.is_some() {
+            return None;
+        }
         Some(self.policy.deadline_at?.plus_ms(self.waits.paused_ms))
-            .filter(|_| self.waits.paused_at.is_none())
     }
 
-    /// Whether the task's worker waits for a person, and so may be silent.
+    /// Returns whether the worker is waiting for a person, and is therefore allowed to be inactive.
     #[must_use]
     pub const fn waits_for_input(&self) -> bool {
         self.input_needed || self.waits.paused_at.is_some()
     }
 
-    /// Whether a worker is excluded because it recently lost or released the job.
+    /// Returns whether a worker is excluded because it recently lost or released the job.
     #[must_use]
     pub fn excludes(&self, worker: Worker, now: Timestamp) -> bool {
-        let who = (worker.agent, worker.socket.map(|socket| socket.id));
+        let candidate = (worker.agent, worker.socket.map(|socket| socket.id));
         self.excluded
             .iter()
-            .any(|(agent, socket, until)| (*agent, *socket) == who && now < *until)
+            .any(|(agent, socket, until)| (*agent, *socket) == candidate && now < *until)
     }
 }

@@ -1,39 +1,44 @@
-//! Finds the job that kills its workers, at no cost to the jobs beside it.
+//! Finds the job (queued task) that crashes its workers, without penalising the other jobs that ran
+//! on those workers.
 //!
-//! A job that was lost together with others is a *suspect*. A loss uses a try only if no other job
-//! could have caused it. Suspects that were lost together go to workers in groups of a quarter of
-//! their number, and so one by one if they were fewer than eight. One by one in every case would
-//! make the 100 tasks of a worker that was merely killed wait for each other.
+//! When a worker is lost, each of its jobs becomes a *suspect*. A lost attempt uses up a try only
+//! if no other job could have caused the crash. To narrow down the cause, the suspects are retried
+//! in groups of a quarter of their number, so fewer than eight suspects are retried one per worker.
+//!
+//! Always retrying them one per worker would be too slow. If a worker with 100 tasks was merely
+//! killed, those tasks would have to wait for each other.
 
 use serde::{Deserialize, Serialize};
 
-/// Into how many groups the suspects of one loss are split.
+/// The number of groups into which the suspects of one lost worker are split.
 const GROUPS: u32 = 4;
 
-/// How many suspects, itself included, may share a worker with a job that was lost with `others`.
+/// Returns how many suspects may run on one worker, for a job that was lost together with `others`
+/// other jobs. The result includes the job itself.
 #[must_use]
 pub fn limit_after(others: u32) -> u32 {
     ((others + 1) / GROUPS).max(1)
 }
 
-/// The claims that one worker holds.
+/// Counts the jobs that one worker has claimed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
     pub claims: u32,
-    /// How many of the claims are on suspects.
+    /// How many of the claimed jobs are suspects.
     pub suspects: u32,
-    /// The lowest limit of those suspects.
+    /// The smallest group size that any of those suspects allows.
     #[serde(skip)]
     limit: Option<u32>,
 }
 
 impl Load {
-    /// The load of jobs with these suspect limits.
+    /// Counts a set of jobs, given each job's suspect limit. The limit is `None` for a job that is
+    /// not a suspect.
     pub fn of(limits: impl IntoIterator<Item = Option<u32>>) -> Self {
         limits.into_iter().fold(Self::default(), Self::with)
     }
 
-    /// The load with one more job. `limit` is set if that job is a suspect.
+    /// Adds one job. `limit` is set if that job is a suspect.
     #[must_use]
     pub fn with(self, limit: Option<u32>) -> Self {
         Self {
@@ -43,7 +48,7 @@ impl Load {
         }
     }
 
-    /// A load whose suspects are not known.
+    /// Creates a load for which only the number of claims is known.
     #[must_use]
     pub const fn of_claims(claims: u32) -> Self {
         Self {
@@ -53,13 +58,13 @@ impl Load {
         }
     }
 
-    /// Whether the worker may take a job with this limit too.
+    /// Returns whether the worker may also take a job with this suspect limit.
     #[must_use]
     pub fn admits(self, limit: Option<u32>) -> bool {
         limit.is_none_or(|own| self.suspects < own.min(self.limit.unwrap_or(own)))
     }
 
-    /// The larger counts of two loads.
+    /// Returns the larger of each count in two loads.
     #[must_use]
     pub fn peak(self, other: Self) -> Self {
         Self {
@@ -69,9 +74,9 @@ impl Load {
         }
     }
 
-    /// How many other jobs could have killed the worker, for a job with this limit. A suspect is
-    /// excused only by other suspects, and by fewer each time, so that the guilty one does run out
-    /// of tries.
+    /// Returns how many other jobs could have crashed the worker, for a job with this suspect
+    /// limit. A suspect can only shift the blame to other suspects, and their number shrinks with
+    /// each loss. The faulty job therefore runs out of tries eventually.
     #[must_use]
     pub fn others(self, limit: Option<u32>) -> u32 {
         limit

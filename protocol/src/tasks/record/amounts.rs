@@ -1,4 +1,5 @@
-//! Decimal amounts by the names of their meters.
+//! Amounts of usage by meter. A meter is a named counter, such as `tokens` or `cost`. Amounts are
+//! stored as integer millionths (micros).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,17 +12,18 @@ use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 
-/// The meter that counts the starts of tasks. Only the server adds to it.
+/// The meter that counts how many tasks have started. Only the server adds to it.
 pub const TASKS: &str = "tasks";
-/// The meter that counts the prices of tasks. Only the server adds to it, and no other meter's name may have an `@`.
+/// The meter that sums the prices of tasks. Only the server adds to it, and no other meter's name
+/// may contain `@`.
 pub const PAID: &str = "@paid";
-/// One whole unit, in the millionths that amounts have.
+/// The number of micros in one unit.
 pub const ONE: i64 = 1_000_000;
 
 const EXPECTED: &str = "expected each value to be a non-negative decimal number such as 1020.50, without a comma or currency symbol";
 const METERS_MAX: usize = 16;
 const NAME_CHARS_MAX: usize = 64;
-/// Low enough for sums of many.
+/// The largest amount. It is low enough that a sum of many amounts does not overflow.
 const UNITS_MAX: i64 = 100_000_000_000;
 
 /// Amounts by meter, such as `{"tokens": 1840, "cost": "0.012"}`. Each amount is rounded to six decimal places. Responses
@@ -30,7 +32,8 @@ const UNITS_MAX: i64 = 100_000_000_000;
 #[schema(as = MeterAmounts, value_type = BTreeMap<String, Json>)]
 pub struct Amounts(BTreeMap<String, Amount>);
 
-/// A cost is often the product of floats, such as `1.25e-05`.
+/// Parses a decimal amount. Also accepts float notation such as `1.25e-05`, because workers often
+/// calculate costs with floats.
 fn read_amount(text: &str) -> Option<Amount> {
     Amount::parse(text).ok().or_else(|| {
         let units = text
@@ -43,42 +46,39 @@ fn read_amount(text: &str) -> Option<Amount> {
 
 impl<'de> Deserialize<'de> for Amounts {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let read = |(name, value): (String, Json)| {
+        let mut amounts = BTreeMap::new();
+        for (meter, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
             let amount = text_of(&value).and_then(|text| read_amount(text.trim()));
-            Ok((name, amount.ok_or_else(|| D::Error::custom(EXPECTED))?))
-        };
-        BTreeMap::deserialize(deserializer)?
-            .into_iter()
-            .map(read)
-            .collect::<Result<_, _>>()
-            .map(Self)
+            amounts.insert(meter, amount.ok_or_else(|| D::Error::custom(EXPECTED))?);
+        }
+        Ok(Self(amounts))
     }
 }
 
-/// Adds up the millionths of each meter.
+/// Collects pairs of a meter and micros. Amounts of the same meter are added up.
 impl<Name: Into<String>> FromIterator<(Name, i64)> for Amounts {
     fn from_iter<I: IntoIterator<Item = (Name, i64)>>(pairs: I) -> Self {
         let mut amounts = Self::default();
-        pairs
-            .into_iter()
-            .for_each(|(meter, micros)| amounts.add(meter.into(), micros));
+        for (meter, micros) in pairs {
+            amounts.add(meter.into(), micros);
+        }
         amounts
     }
 }
 
 impl fmt::Display for Amounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all: Vec<String> = self
+        let entries: Vec<String> = self
             .0
             .iter()
             .map(|(meter, amount)| format!("{meter} {amount}"))
             .collect();
-        f.write_str(&all.join(", "))
+        f.write_str(&entries.join(", "))
     }
 }
 
 impl Amounts {
-    /// Each meter with its millionths.
+    /// Iterates over the meters and their amounts in micros.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
         self.0
             .iter()
@@ -100,7 +100,7 @@ impl Amounts {
         *sum = Amount::from_micros(sum.micros().saturating_add(micros)).unwrap_or_default();
     }
 
-    /// Checks the amounts of a rule, which may have [`TASKS`].
+    /// Validates the limits of a rule, which may include the [`TASKS`] meter.
     pub fn check_limits(&self, field: &'static str) -> Result<(), Refusal> {
         self.refuse_meter(
             field,
@@ -111,18 +111,18 @@ impl Amounts {
     }
 
     fn check_form(&self, field: &'static str) -> Result<(), Refusal> {
-        let is_name = |name: &str| {
-            let is_plain = name
+        let is_valid_name = |name: &str| {
+            let has_valid_characters = name
                 .chars()
                 .all(|letter| letter.is_alphanumeric() || "_-.:/".contains(letter));
-            is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count())
+            has_valid_characters && (1..=NAME_CHARS_MAX).contains(&name.chars().count())
         };
 
         let message = if self.0.len() > METERS_MAX {
             format!("must have at most {METERS_MAX} meters (measured quantities, such as cost)")
         } else if !self
             .iter()
-            .all(|(meter, _)| meter == PAID || is_name(meter))
+            .all(|(meter, _)| meter == PAID || is_valid_name(meter))
         {
             format!("a meter name must have 1 to {NAME_CHARS_MAX} letters, digits or any of _-.:/")
         } else if self.iter().any(|(_, micros)| micros > UNITS_MAX * ONE) {
@@ -135,7 +135,7 @@ impl Amounts {
         Err(Refusal::field(ErrorCode::InvalidPayload, field, message))
     }
 
-    /// Checks the amounts of a task's budget, which may have [`PAID`].
+    /// Validates a task's budget, which may include the [`PAID`] meter.
     pub fn check_budget(&self, field: &'static str) -> Result<(), Refusal> {
         self.refuse_meter(
             field,
@@ -145,18 +145,23 @@ impl Amounts {
         self.check_form(field)
     }
 
-    fn refuse_meter(&self, field: &'static str, meter: &str, why: &str) -> Result<(), Refusal> {
+    fn refuse_meter(
+        &self,
+        field: &'static str,
+        meter: &str,
+        explanation: &str,
+    ) -> Result<(), Refusal> {
         match self.get(meter) {
             Some(_) => Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 field,
-                format!("cannot include the meter `{meter}`, {why}"),
+                format!("cannot include the meter `{meter}`, {explanation}"),
             )),
             None => Ok(()),
         }
     }
 
-    /// Checks the amounts that a worker reports.
+    /// Validates the usage that a worker reports, which may not include a reserved meter.
     pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
         self.refuse_meter(
             field,

@@ -1,4 +1,8 @@
-//! The budget of a task and its descendants.
+//! Budgets, which limit the combined usage of a task and its descendants.
+//!
+//! A spent budget fails those tasks, makes them wait, or asks the client for more. Each approval,
+//! called a grant, adds the original amounts once more. A rule, which limits all tasks with certain
+//! tags, can have a budget too.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -10,7 +14,7 @@ use crate::base::ids::TaskId;
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 
-/// The error type of a task that a budget has stopped for good.
+/// The error type of a task that has failed because its budget is spent.
 pub const BUDGET_SPENT: &str = "budget_spent";
 
 /// The action to take when a task and its descendants have spent their budget.
@@ -26,12 +30,12 @@ pub enum IfSpent {
     Wait,
 }
 
-/// What a task and its descendants may use together.
+/// The usage limit of a task and its descendants together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Budget {
     pub amounts: Amounts,
     pub if_spent: IfSpent,
-    /// The totals up to which the end user may grant more.
+    /// The highest totals that the end user may approve. Above them, the owner is asked.
     #[serde(default, skip_serializing_if = "is_default")]
     pub user_max: Option<Amounts>,
 }
@@ -43,44 +47,49 @@ pub struct BudgetChange {
     pub budget: Amounts,
 }
 
-/// The last question that a task has asked for a rule's budget.
+/// The latest question in which a task asked whether to raise a rule's budget.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RuleQuestion {
-    /// Its id, and when it expires.
+    /// The question is unanswered. Contains its id and its expiry time.
     Open(String, Timestamp),
+    /// The question with this id was approved.
     Granted(String),
 }
 
-/// What a task knows about the budgets that have stopped it, and a root about the tasks that its own has stopped.
+/// The changing state of a task's budget: its increases, its open questions and the tasks that wait
+/// for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BudgetWaits {
-    /// How often the budget was granted again, or changed.
+    /// How many times the budget has been raised by an approval or changed by the client.
     pub grants: u32,
-    /// The totals that the client has set last, and `grants` at that time.
+    /// The totals that the client set most recently, and the value of `grants` at that time.
     pub changed: Option<(Amounts, u32)>,
+    /// The tasks that are waiting because this budget is spent.
     pub stopped: Vec<TaskId>,
-    /// The id of the open question, and when it expires.
+    /// The id and expiry time of the open question about this task's own budget.
     pub question: Option<(String, Timestamp)>,
     pub rule_question: Option<RuleQuestion>,
-    /// When one of its questions got a no. A timer ends the task if the no came by its root, as a signal.
+    /// When a request for more budget was declined. If the answer was forwarded from the root task,
+    /// the task fails when its timeouts are next applied.
     #[serde(skip_serializing_if = "is_default")]
     pub declined_at: Option<Timestamp>,
 }
 
 impl BudgetWaits {
-    /// When the first of its questions expires, or has to end the task.
+    /// Returns the earliest time at which a budget question expires or a declined request must fail
+    /// the task.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
-        let for_rule = match self.rule_question {
+        let rule_question_expiry = match self.rule_question {
             Some(RuleQuestion::Open(_, at)) => Some(at),
             _ => None,
         };
         self.question
             .iter()
             .map(|(_, at)| *at)
-            .chain(for_rule)
+            .chain(rule_question_expiry)
             .chain(self.declined_at)
             .min()
     }
@@ -92,11 +101,13 @@ fn approval(id: String, prompt: String, to: Respondent, task: TaskId) -> Questio
         to: Some(to),
         ..Question::input(id, Some(prompt))
     };
-    // The task shows it as a descendant's question, so that its own worker takes no notice.
+    // Budget questions are presented like a descendant's question, so that the task's own worker
+    // ignores them.
     question.forwarded(task)
 }
 
-/// What a task asks its owner for all that share a rule's budget. End users and hirers can read it, so it names nothing.
+/// Builds the question that asks a task's owner whether to raise a rule's budget. The prompt does
+/// not name the rule, because end users and other clients can read it.
 #[must_use]
 pub fn rule_question(task: TaskId, asked_at: Timestamp) -> Question {
     let prompt = "This has reached the budget of a rule. Go on?".into();
@@ -113,45 +124,47 @@ fn invalid(field: &'static str, message: &str) -> Refusal {
 }
 
 impl Budget {
-    /// Refuses a child's budget that would leave a meter of the budget above it without a limit. A limit on prices is
-    /// never replaced.
-    pub fn check_replaces(&self, above: &Self) -> Result<(), Refusal> {
-        let lacking = above
+    /// Checks that a child's budget limits every meter that the inherited budget limits, because the child's budget replaces the inherited one. The limit on prices is exempt, since it is never replaced.
+    pub fn check_replaces(&self, inherited: &Self) -> Result<(), Refusal> {
+        let unlimited_meter = inherited
             .amounts
             .iter()
             .find(|(meter, _)| *meter != PAID && self.amounts.get(meter).is_none());
-        lacking.map_or(Ok(()), |(meter, _)| {
-            Err(invalid(
-                "budget",
-                &format!(
-                    "must also include a limit for `{meter}`, because the inherited budget limits that \
-                     meter"
-                ),
-            ))
-        })
+        let Some((meter, _)) = unlimited_meter else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "must also include a limit for `{meter}`, because the inherited budget limits that \
+             meter"
+        );
+        Err(invalid("budget", &message))
     }
 
-    /// The amounts with all grants and changes.
+    /// Returns the current limits, including all approved increases and changes.
     #[must_use]
     pub fn total(&self, waits: &BudgetWaits) -> Amounts {
-        let (base, since) = waits
-            .changed
-            .as_ref()
-            .map_or((&self.amounts, 0), |(base, since)| (base, *since));
-        let granted = |(meter, micros): (_, i64)| {
-            (meter, micros.saturating_mul((waits.grants - since).into()))
+        let (base, grants_in_base) = match &waits.changed {
+            Some((totals, grants_at_change)) => (totals, *grants_at_change),
+            None => (&self.amounts, 0),
         };
-        base.iter()
-            .chain(self.amounts.iter().map(granted))
-            .collect()
+        let increases = self.amounts.iter().map(|(meter, micros)| {
+            (
+                meter,
+                micros.saturating_mul((waits.grants - grants_in_base).into()),
+            )
+        });
+
+        base.iter().chain(increases).collect()
     }
 
-    /// The totals after a change. Other meters were not added up, so they cannot get a limit later.
+    /// Returns the limits after a change by the client. A change cannot add a meter, because usage
+    /// has been counted only for the original meters.
     pub fn changed(&self, waits: &BudgetWaits, change: &BudgetChange) -> Result<Amounts, Refusal> {
-        let new = &change.budget;
-        new.check_budget("budget")?;
-        if new.is_empty()
-            || new
+        let new_limits = &change.budget;
+        new_limits.check_budget("budget")?;
+        if new_limits.is_empty()
+            || new_limits
                 .iter()
                 .any(|(meter, _)| self.amounts.get(meter).is_none())
         {
@@ -165,11 +178,12 @@ impl Budget {
         Ok(self
             .total(waits)
             .iter()
-            .map(|(meter, old)| (meter, new.get(meter).unwrap_or(old)))
+            .map(|(meter, old)| (meter, new_limits.get(meter).unwrap_or(old)))
             .collect())
     }
 
-    /// Whether no further step may begin. A limit on prices stops only new tasks that have one.
+    /// Returns whether the budget is spent, so that no further step may begin. The limit on prices
+    /// does not count here, because it only prevents new tasks that have a price.
     #[must_use]
     pub fn is_spent(&self, used: &Amounts, waits: &BudgetWaits) -> bool {
         self.total(waits)
@@ -177,33 +191,38 @@ impl Budget {
             .any(|(meter, max)| meter != PAID && used.get(meter).is_some_and(|used| used >= max))
     }
 
-    /// `None` unless it asks.
+    /// Builds the question that asks for more budget. Returns `None` if this budget does not ask.
     #[must_use]
     pub fn question(&self, root: TaskId, waits: &BudgetWaits) -> Option<Question> {
         let total = self.total(waits);
-        let after_yes: Amounts = total.iter().chain(self.amounts.iter()).collect();
-        let fits = |most: &Amounts| {
-            after_yes
+        let total_if_approved: Amounts = total.iter().chain(self.amounts.iter()).collect();
+        let is_within = |user_max: &Amounts| {
+            total_if_approved
                 .iter()
-                .all(|(meter, total)| Some(total) <= most.get(meter))
+                .all(|(meter, total)| Some(total) <= user_max.get(meter))
         };
-        let to = if self.user_max.as_ref().is_some_and(fits) {
+        let respondent = if self.user_max.as_ref().is_some_and(is_within) {
             Respondent::Client
         } else {
             Respondent::Owner
         };
 
         let prompt = format!("This has reached its budget ({total}). Go on?");
-        // For a page that words the question itself.
+        // The numbers are included so that a web page can write its own prompt.
         let extra = Some(Json::of(
             &json!({ "budget": { "total": total, "more": self.amounts } }),
         ));
-        let question = approval(format!("budget-{}", waits.grants + 1), prompt, to, root);
+        let question = approval(
+            format!("budget-{}", waits.grants + 1),
+            prompt,
+            respondent,
+            root,
+        );
         (self.if_spent == IfSpent::Ask).then_some(Question { extra, ..question })
     }
 }
 
-/// The error of a task whose question got no yes.
+/// Returns the error of a task whose request for more budget was not approved.
 #[must_use]
 pub fn declined() -> Json {
     Json::of(
@@ -211,11 +230,13 @@ pub fn declined() -> Json {
     )
 }
 
-/// The question that one task has asked for an allowance. It counts while the limit is the same.
+/// A request to raise a rule's budget. One task asks on behalf of all tasks that share the budget.
+/// The request is valid only while the rule's limit is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Asked {
     pub task: TaskId,
     pub at: Timestamp,
+    /// The rule's limit when the question was asked, in millionths.
     pub limit: i64,
     pub until: Timestamp,
 }

@@ -1,4 +1,5 @@
-//! What a task with `up_to` has paid. Its payment's price is the maximum, which is held in escrow.
+//! The running total of a task that is paid by usage. The client sets a maximum (`up_to`), which is
+//! stored as the task's price and placed in escrow.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +7,9 @@ use crate::base::amount::Amount;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Charges {
+    /// The amount that the worker has charged so far.
     pub charged: Amount,
-    /// What the tasks that it continues have paid. That amount was taken off its maximum.
+    /// The amount already paid by the earlier tasks that this retry continues. It has been
+    /// subtracted from this task's maximum.
     pub earlier: Amount,
 }

@@ -1,4 +1,5 @@
-//! What a cleanup task knows of the task that deferred it.
+//! Links a cleanup task to the task that registered it. A cleanup is a task that Muster starts
+//! after another task ends, for example to delete temporary files.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,15 +7,16 @@ use super::TaskStatus;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 
-/// Marks a task as the cleanup of an ended one.
+/// Marks a task as a cleanup, and describes the ended task that registered it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CleanupOf {
     pub task_id: TaskId,
     pub status: TaskStatus,
-    /// The cleanup that is held until this one has ended.
+    /// The cleanup task that starts when this cleanup has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<TaskId>,
-    /// The ended task's output or error. It is read for each claim and never stored here, so an erasure leaves no copy.
+    /// The ended task's output or error. It is loaded for each claim and is never stored here, so
+    /// that erasing the ended task leaves no copy behind.
     #[serde(skip)]
     pub document: Option<Json>,
 }
@@ -33,12 +35,13 @@ pub struct CleanupOutcome<'a> {
 impl CleanupOf {
     #[must_use]
     pub fn outcome(&self) -> CleanupOutcome<'_> {
+        let document = self.document.as_ref();
         let has_completed = self.status == TaskStatus::Completed;
         CleanupOutcome {
             task_id: self.task_id,
             status: self.status,
-            output: self.document.as_ref().filter(|_| has_completed),
-            error: self.document.as_ref().filter(|_| !has_completed),
+            output: if has_completed { document } else { None },
+            error: if has_completed { None } else { document },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How a task has ended.
+//! The outcome of a task: its final status, and its output or error.
 
 use super::{Task, TaskAction, TaskStatus};
 use crate::base::error_code::Refusal;
@@ -7,16 +7,15 @@ use crate::base::json::Json;
 use crate::limit;
 use crate::limits::{Limits, check_document};
 
-/// How a task ended: what `stream.done` or `stream.error` tells its readers.
+/// The outcome of a task, which readers of its stream receive as `stream.done` or `stream.error`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ending {
     pub status: TaskStatus,
-    /// The result of a completed task, or the error of another.
+    /// The output of a completed task, or the error of a failed or cancelled task.
     pub document: Json,
 }
 
 impl Ending {
-    /// Completed with a result.
     #[must_use]
     pub fn completed(result: Json) -> Self {
         Self {
@@ -25,7 +24,7 @@ impl Ending {
         }
     }
 
-    /// Failed, with `{"type", …}`.
+    /// Creates a failure. `error` is an object with at least a `type` field.
     #[must_use]
     pub fn failed(error: Json) -> Self {
         Self {
@@ -34,7 +33,6 @@ impl Ending {
         }
     }
 
-    /// Cancelled by the client, perhaps with a reason.
     #[must_use]
     pub fn cancelled(reason: Option<&str>) -> Self {
         let document = match reason {
@@ -47,7 +45,7 @@ impl Ending {
         }
     }
 
-    /// `None` while the task is active.
+    /// Returns the outcome of a task, or `None` if the task is still open.
     #[must_use]
     pub fn of(task: &Task) -> Option<Self> {
         let document = match task.status {
@@ -61,7 +59,8 @@ impl Ending {
         })
     }
 
-    /// Refuses a result that is over its limit, and shortens an error to the limit for errors.
+    /// Applies the size limits. An oversized output is rejected, and an oversized error is
+    /// truncated.
     pub fn within(self, limits: &Limits) -> Result<Self, Refusal> {
         if self.status != TaskStatus::Completed {
             return Ok(Self {
@@ -97,7 +96,7 @@ impl Ending {
         }
     }
 
-    /// The task's output and error. Exactly one is set.
+    /// Returns the task's output and error, in that order. Exactly one of them is set.
     #[must_use]
     pub fn documents(&self) -> (Option<&Json>, Option<&Json>) {
         match self.status {
@@ -106,7 +105,7 @@ impl Ending {
         }
     }
 
-    /// Name and payload of the event that ends the stream.
+    /// Returns the name and payload of the event that ends the task's stream.
     #[must_use]
     pub fn event(&self) -> (&'static str, Json) {
         let (event, field) = match self.status {

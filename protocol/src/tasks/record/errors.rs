@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use crate::base::json::Json;
 
-/// An error's message, or else its type.
+/// Returns the error's message, or its type if it has no message.
 #[must_use]
 pub fn error_reason(error: &Json) -> Option<String> {
     #[derive(Deserialize)]
@@ -17,7 +17,8 @@ pub fn error_reason(error: &Json) -> Option<String> {
     error.message.or(error.kind)
 }
 
-/// The error that a task has failed with: the last of its tries if it has run out of those.
+/// Returns the underlying error of a task. For a task that ran out of tries, this is the error of
+/// its last attempt. Any other error is returned unchanged.
 #[must_use]
 pub fn cause_of(error: &Json) -> Json {
     #[derive(Deserialize)]

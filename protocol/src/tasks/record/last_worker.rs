@@ -1,19 +1,21 @@
-//! The named process on which a task or a conversation last ran.
+//! Remembers which worker process last ran a task or a conversation, so that later work can prefer
+//! the same process. This feature is called sticky workers.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::ids::AgentId;
 
-/// A worker process. Names are compared only within one agent, so nobody can attract another
-/// agent's work.
+/// A worker process that has a name. Names are compared only within one agent, so a worker cannot
+/// attract another agent's tasks by copying a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastWorker {
     pub agent: AgentId,
     pub name: String,
-    /// The attempt that the worker claimed, or 0 if the worker ran an earlier task that this one
-    /// follows.
+    /// The attempt that the worker claimed. It is 0 if the worker was inherited from an earlier
+    /// task, such as the previous turn of a conversation.
     pub attempt: u32,
-    /// How long the work waits for this worker while it is connected.
+    /// How long the task waits for this worker, if it is connected, before another worker may claim
+    /// the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sticky_ms: Option<i64>,
 }
@@ -24,7 +26,7 @@ impl LastWorker {
         self.agent == agent && Some(self.name.as_str()) == name
     }
 
-    /// The same worker, for a new task that follows the one which it ran.
+    /// Returns a copy for a new task that follows the task which this worker ran.
     #[must_use]
     pub fn inherited(&self) -> Box<Self> {
         Box::new(Self {

@@ -1,32 +1,34 @@
-//! A task's place in its tree and in its conversation.
+//! A task's relations to other tasks: its ancestors, and the conversation in which it is a turn
+//! (the task that answers one chat message).
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::ids::{ConversationId, TaskId};
 use crate::base::json::is_default;
 
-/// A task's place among others.
+/// A task's relations to other tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Links {
-    /// The conversation of a turn, or of the turn that a task descends from.
+    /// The conversation of this task, or of its root task.
     #[serde(skip_serializing_if = "is_default")]
     pub conversation: Option<ConversationId>,
-    /// The turn before this one.
+    /// The previous turn of the conversation.
     #[serde(skip_serializing_if = "is_default")]
     pub previous: Option<TaskId>,
-    /// The root first, the parent last.
+    /// The task's ancestors, starting with the root and ending with the parent.
     #[serde(skip_serializing_if = "is_default")]
     pub ancestors: Vec<TaskId>,
     #[serde(skip_serializing_if = "is_default")]
     pub has_children: bool,
-    /// Whether the task has the input of a turn without being one.
+    /// Whether the task's input is a chat message, although the task is not a turn of a
+    /// conversation.
     #[serde(skip_serializing_if = "is_default")]
     pub has_message: bool,
-    /// Whether an ancestor has a budget that covers it.
+    /// Whether this task is covered by an ancestor's budget.
     #[serde(skip_serializing_if = "is_default")]
     pub has_budget: bool,
-    /// That ancestor's place in `ancestors`.
+    /// The index in `ancestors` of the task that has that budget.
     #[serde(skip_serializing_if = "is_default")]
     pub budget_depth: usize,
 }
@@ -37,15 +39,20 @@ impl Links {
         self.ancestors.last().copied()
     }
 
-    /// `None` for a root itself.
+    /// Returns the topmost ancestor, or `None` if this task has no parent.
     #[must_use]
     pub fn root(&self) -> Option<TaskId> {
         self.ancestors.first().copied()
     }
 
-    /// The conversation that the task is a turn of.
+    /// Returns the conversation if this task is one of its turns. A turn's descendants are not
+    /// turns.
     #[must_use]
     pub fn turn_of(&self) -> Option<ConversationId> {
-        self.conversation.filter(|_| self.ancestors.is_empty())
+        if self.ancestors.is_empty() {
+            self.conversation
+        } else {
+            None
+        }
     }
 }

@@ -1,11 +1,11 @@
-//! The task record and its value types. This is the bottom layer of the task code, so it imports
-//! none of the others.
+//! The task record and its value types. This is the bottom layer of the task code, so it imports no
+//! other task module.
 //!
 //! # Layout
-//! * [`Task`] is the record, [`TaskRequest`] creates one, and [`TaskView`] is what clients see.
-//! * [`terms`], [`policy`], [`links`] and [`waits`] are the parts that only a queued task has.
+//! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
+//! * [`queue_record`], [`policy`], [`links`] and [`waits`] define the data that only a queued task has.
 //! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`] and
-//!   [`progress`] are the other values in the record.
+//!   [`progress`] define the other values in the record.
 
 pub mod amounts;
 pub mod budget;

@@ -1,4 +1,4 @@
-//! A message from one party of a task to the others.
+//! A text message that a task's client or provider sends about the task.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,10 +23,10 @@ pub struct Note {
     pub inserted_at: Timestamp,
 }
 
-/// Checks the text of a note.
+/// Validates the text of a task message.
 ///
 /// # Errors
-/// Empty or too long.
+/// Fails if the text is blank or too long.
 pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
     if !content.trim().is_empty() && content.chars().count() <= limits.note_chars_max {
         return Ok(());

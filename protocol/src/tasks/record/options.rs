@@ -20,7 +20,8 @@ pub(crate) const LEASE_MS: RangeInclusive<i64> = 5_000..=3_600_000;
 const AGENTS_MAX: usize = 100;
 
 impl QueueRecord {
-    /// The record for a request; `None` if it names a provider and uses no queue option.
+    /// Builds the queue record for a new task. Returns `None` if the request names a provider and
+    /// uses no queue option, because such a task is sent directly to the provider.
     pub fn requested(
         request: &TaskRequest,
         owner: Option<UserId>,
@@ -36,13 +37,13 @@ impl QueueRecord {
             ..
         } = *request;
 
-        let is_named = request.provider_agent_id.is_some();
+        let has_named_provider = request.provider_agent_id.is_some();
         let priority = match request.priority.as_ref().map(word).as_deref() {
             Some("urgent") => Priority::Urgent,
             Some("idle") => Priority::Idle,
             None | Some("normal") => Priority::Normal,
             // Clients that name a provider may use this field for their own purposes.
-            Some(_) if is_named => Priority::Normal,
+            Some(_) if has_named_provider => Priority::Normal,
             Some(_) => {
                 return Err(misfit(
                     "priority",
@@ -51,7 +52,7 @@ impl QueueRecord {
             }
         };
 
-        let numbers = [
+        let numeric_options = [
             delay_ms,
             deadline_ms,
             tries_max,
@@ -63,28 +64,30 @@ impl QueueRecord {
         let budget = Budget::requested(request)?;
         let charges = request.up_to.map(|_| Charges::default());
         let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
-        let has_terms =
+        let uses_queue_feature =
             budget.is_some() || charges.is_some() || request.agreement_id.is_some() || wakes_parent;
-        if is_named
+
+        if has_named_provider
             && priority == Priority::Normal
-            && !has_terms
-            && numbers.iter().all(Option::is_none)
+            && !uses_queue_feature
+            && numeric_options.iter().all(Option::is_none)
         {
             return Ok(None);
         }
 
         let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
         let deadline_ms = within("deadline_ms", deadline_ms, 1..=DEADLINE_MS_MAX)?;
-        let usual = Policy::default();
+
+        let defaults = Policy::default();
         let policy = Policy {
-            is_named,
+            is_named: has_named_provider,
             deadline_at: deadline_ms
-                .or((!is_named).then_some(delay_ms + DEADLINE_MS_DEFAULT))
+                .or((!has_named_provider).then_some(delay_ms + DEADLINE_MS_DEFAULT))
                 .map(|ms| now.plus_ms(ms)),
             tries_max: within("tries_max", tries_max, 1..=20)?
-                .map_or(usual.tries_max, |tries| tries as u32),
+                .map_or(defaults.tries_max, |tries| tries as u32),
             lease_ms: within("lease_ms", lease_ms, LEASE_MS)?,
-            quiet_ms: within("quiet_ms", quiet_ms, 10_000..=DAY_MS)?.unwrap_or(usual.quiet_ms),
+            quiet_ms: within("quiet_ms", quiet_ms, 10_000..=DAY_MS)?.unwrap_or(defaults.quiet_ms),
             review_ms: within("review_ms", review_ms, DELAY_MS)?.unwrap_or(0),
             given: Some(Given {
                 tries: tries_max.is_some(),
@@ -100,7 +103,7 @@ impl QueueRecord {
                 request.min_reputation,
             ),
         };
-        if min_reputation.is_some_and(|least| !(0.0..=5.0).contains(&least)) {
+        if min_reputation.is_some_and(|minimum| !(0.0..=5.0).contains(&minimum)) {
             return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
 
@@ -125,8 +128,8 @@ impl QueueRecord {
 
 impl QueueAudience {
     fn read(value: Option<&Json>, owner: Option<UserId>) -> Result<Self, Refusal> {
-        let word = value.map_or_else(|| "owner".into(), word);
-        match word.as_str() {
+        let keyword = value.map_or_else(|| "owner".into(), word);
+        match keyword.as_str() {
             "anybody" | "everybody" => Ok(Self::Anybody),
             "owner" => owner.map(Self::Owner).ok_or_else(|| {
                 let message = "your agent has no owner, so you must specify who may run the task. To \
@@ -147,10 +150,10 @@ impl Budget {
         let if_spent = request.if_spent.unwrap_or_default();
         let user_max = request.user_budget_max.clone();
         let Some(amounts) = request.budget.clone() else {
-            let is_plain = request.if_spent.is_none() && user_max.is_none();
-            return is_plain
-                .then_some(None)
-                .ok_or_else(|| misfit("budget", "is missing"));
+            if request.if_spent.is_some() || user_max.is_some() {
+                return Err(misfit("budget", "is missing"));
+            }
+            return Ok(None);
         };
 
         amounts.check_budget("budget")?;
@@ -161,10 +164,8 @@ impl Budget {
             ));
         }
 
-        if amounts
-            .get(PAID)
-            .is_some_and(|max| request.price.or(request.up_to).unwrap_or_default().micros() > max)
-        {
+        let price = request.price.or(request.up_to).unwrap_or_default();
+        if amounts.get(PAID).is_some_and(|max| price.micros() > max) {
             return Err(misfit(
                 "budget",
                 format!(
@@ -174,8 +175,8 @@ impl Budget {
             ));
         }
 
-        if let Some(most) = &user_max {
-            most.check_budget("user_budget_max")?;
+        if let Some(user_max) = &user_max {
+            user_max.check_budget("user_budget_max")?;
             if if_spent != IfSpent::Ask {
                 return Err(misfit(
                     "user_budget_max",
@@ -183,7 +184,10 @@ impl Budget {
                 ));
             }
 
-            if amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
+            if amounts
+                .iter()
+                .any(|(meter, _)| user_max.get(meter).is_none())
+            {
                 return Err(misfit(
                     "user_budget_max",
                     "must have an amount for every meter in `budget`",
@@ -207,6 +211,7 @@ fn read_agents(value: &Json) -> Result<Vec<AgentId>, Refusal> {
     agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} agent ids")))
 }
 
+/// Returns a JSON string trimmed and in lower case. Any other JSON value becomes an empty string.
 fn word(value: &Json) -> String {
     value
         .parse::<String>()
@@ -219,6 +224,7 @@ pub(crate) fn misfit(field: &'static str, message: impl Into<String>) -> Refusal
     Refusal::field(ErrorCode::InvalidPayload, field, message)
 }
 
+/// Returns the value unchanged if it is absent or within the range.
 pub(crate) fn within(
     field: &'static str,
     value: Option<i64>,

@@ -23,34 +23,39 @@ text_forms! {
     }
 }
 
-/// Basis points in 100 %.
+/// The number of basis points in 100%.
 const BPS: i128 = 10_000;
 
-/// What a task costs.
+/// A task's price and the state of its payment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Payment {
     /// The agreed price, if any.
     pub price: Option<Amount>,
-    /// The platform's share on release, fixed when the task is created.
+    /// The platform's fee, which is deducted when the provider is paid. It is fixed when the task
+    /// is created.
     pub fee: Amount,
     pub escrow: Escrow,
-    /// Hash of the creating request, if it had an idempotency key. The store rejects a second task with the same hash,
-    /// so money is never held twice even if the first response was lost. Write-only.
+    /// The hash of the request that created the task, if it had an idempotency key. The store
+    /// rejects a second task with the same hash, so a repeated request never puts money in escrow
+    /// twice. This field is written to the store, but is not loaded from it.
     pub request: Option<RequestHash>,
-    /// Whether the price is left out of the client's usage, because an older node would not take it back at a refund. Write-only.
+    /// Whether the price is left out of the client's usage, because a node of an older release
+    /// would not subtract it again after a refund. This field is written to the store, but is not
+    /// loaded from it.
     pub is_unmetered: bool,
 }
 
 impl Payment {
-    /// `is_held` puts the price in escrow. `fee_bps` is the platform's share in basis points; the fee is rounded down.
+    /// Creates the payment of a new task. `fee_bps` is the platform's fee in basis points, and the
+    /// resulting fee is rounded down.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidAmount`] if the price exceeds `price_max`.
+    /// Fails with [`ErrorCode::InvalidAmount`] if the price exceeds `price_max`.
     pub fn new(
         price: Option<Amount>,
         price_max: Option<Amount>,
         fee_bps: u16,
-        is_held: bool,
+        uses_escrow: bool,
     ) -> Result<Self, Refusal> {
         let Some(price) = price else {
             return Ok(Self::default());
@@ -65,8 +70,8 @@ impl Payment {
             return Err(refusal.with("max", &max).with("price", &price));
         }
 
-        // A zero price needs no hold.
-        let is_held = is_held && price > Amount::ZERO;
+        // A price of zero needs no escrow.
+        let uses_escrow = uses_escrow && price > Amount::ZERO;
         let fee = i128::from(price.micros()) * i128::from(fee_bps) / BPS;
         let fee = i64::try_from(fee)
             .ok()
@@ -74,7 +79,11 @@ impl Payment {
             .unwrap_or(price)
             .min(price);
 
-        let escrow = if is_held { Escrow::Held } else { Escrow::None };
+        let escrow = if uses_escrow {
+            Escrow::Held
+        } else {
+            Escrow::None
+        };
         Ok(Self {
             price: Some(price),
             fee,
@@ -88,7 +97,7 @@ impl Payment {
         self.price > Some(Amount::ZERO)
     }
 
-    /// The platform's share of a part of the price, rounded down.
+    /// Returns the platform's fee for a part of the price, rounded down.
     #[must_use]
     pub fn fee_of(&self, part: Amount) -> Amount {
         let price = self.price.unwrap_or_default().micros().max(1);
@@ -99,14 +108,18 @@ impl Payment {
             .unwrap_or(self.fee)
     }
 
-    /// The provider's payout; `None` unless the escrow was released.
+    /// Returns the amount paid to the provider, or `None` if the provider has not been paid.
     #[must_use]
     pub fn earned(&self) -> Option<Amount> {
-        let price = self.price.filter(|_| self.escrow == Escrow::Released)?;
+        if self.escrow != Escrow::Released {
+            return None;
+        }
+        let price = self.price?;
         Amount::from_micros(price.micros().saturating_sub(self.fee.micros()))
     }
 
-    /// The payment of a task that failed at creation: anything held is refunded.
+    /// Marks any money in escrow as refunded. This is used for a task that fails when it is
+    /// created.
     #[must_use]
     pub fn given_back(self) -> Self {
         let escrow = if self.escrow == Escrow::Held {

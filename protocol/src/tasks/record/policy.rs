@@ -1,32 +1,34 @@
-//! The timeouts and the retry limit of a job.
+//! The timeouts and the retry limit of a job, which is a task or a realtime message in a queue.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::json::is_default;
 use crate::base::time::{DAY_MS, Timestamp};
 
-/// The longest that a task may have until its deadline.
+/// The longest allowed time from a task's creation to its deadline.
 pub const DEADLINE_MS_MAX: i64 = 365 * DAY_MS;
 
-/// The time until the deadline of a task that names no provider, after its delay.
+/// The default time to the deadline, counted from the end of the task's delay. A task that names
+/// its provider has no default deadline.
 pub const DEADLINE_MS_DEFAULT: i64 = 7 * DAY_MS;
 
 /// A job's timeouts and retry limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// Whether the task names its provider, whose processes need no claim to work on it.
+    /// Whether the task is addressed to one specific agent. That agent's processes may work on the
+    /// task without claiming it first.
     pub is_named: bool,
     /// When the job fails if still unfinished.
     pub deadline_at: Option<Timestamp>,
-    /// Tries until the job is a dead letter.
+    /// How many attempts may fail before the job itself fails.
     pub tries_max: u32,
-    /// The lease that the client asked for.
+    /// The duration of a lease, if the client specified one.
     pub lease_ms: Option<i64>,
-    /// How long a socket may be inactive on the job.
+    /// How long a worker on a socket may send no update about the job before it loses its claim.
     pub quiet_ms: i64,
-    /// How long the task's price stays held after the result.
+    /// How long the task's price stays in escrow after the task has completed.
     pub review_ms: i64,
-    /// `None` in the tasks of older nodes.
+    /// Which options the client set explicitly. It is `None` in tasks created by older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub given: Option<Given>,
 }
@@ -51,24 +53,24 @@ impl Policy {
         self.given.unwrap_or_default()
     }
 
-    /// Older nodes did not note what the client had set, so whatever differs from a default counts
-    /// as set.
+    /// Fills in the explicit options for a task from an older release, which did not record them.
+    /// Every value that differs from its default counts as explicit.
     pub(crate) fn infer_given(&mut self, created_at: Timestamp) {
         let tries = self.tries_max != Self::default().tries_max;
         let deadline = self.deadline_at != Some(created_at.plus_ms(DEADLINE_MS_DEFAULT));
         self.given.get_or_insert(Given { tries, deadline });
     }
 
-    /// Whether the client sees claim changes. Which process of a named provider holds a task is
-    /// hidden by default.
+    /// Returns whether the client sees the task return to `pending` when a claim ends. For a named
+    /// provider, changes between the provider's processes are hidden unless the client set a lease.
     #[must_use]
     pub const fn shows_claims(&self) -> bool {
         !self.is_named || self.lease_ms.is_some()
     }
 }
 
-/// Which parts of the policy the client has set. The others give way to a task that makes progress
-/// or sleeps long.
+/// Which parts of the policy the client set explicitly. Only default values are relaxed: the tries
+/// are reset when a task makes progress, and the deadline is extended for a long sleep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Given {

@@ -1,7 +1,9 @@
-//! Bounds the turns that follow from a task with a budget by posting to each other.
+//! Limits chains of conversation turns that start from a task with a budget.
 //!
-//! A posted turn is not limited by its poster's budget, because it must be able to deliver a result
-//! that has used all of it. Without a bound, a handler that posts to itself could spend any amount.
+//! A handler can post a message to a conversation, which starts a new turn (the task that answers
+//! the message). That turn does not count against the posting task's budget, because it must be
+//! able to deliver a result even if the budget is spent. Without a separate limit, a handler that
+//! keeps posting to its own conversation could spend any amount.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,12 +12,13 @@ use super::tags::{POST_CHAIN, tag_id};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 
-/// So many posts may follow each other whatever they have used.
+/// A chain may grow to this length regardless of its usage.
 const FREE_POSTS: u32 = 3;
 
+/// A sequence of turns in which each turn was posted by the task before it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PostChain {
-    /// The task with the budget.
+    /// The task with the budget, at which the chain started.
     origin: TaskId,
     budget: Amounts,
     /// The number of posts from the origin to this turn.
@@ -23,7 +26,7 @@ pub struct PostChain {
 }
 
 impl PostChain {
-    /// The chain of a turn that is posted by a task under this budget.
+    /// Starts a chain, for a turn that is posted by a task under this budget.
     #[must_use]
     pub const fn new(origin: TaskId, budget: Amounts) -> Self {
         Self {
@@ -33,27 +36,27 @@ impl PostChain {
         }
     }
 
-    /// The key by which the store finds all turns of the chain.
+    /// Returns the key by which the store finds all turns of the chain.
     #[must_use]
     pub fn tag_id(&self) -> [u8; 16] {
         tag_id(POST_CHAIN, &self.origin.to_string())
     }
 
-    /// Whether [`Self::extended`] needs to know the usage.
+    /// Returns whether the chain is long enough that [`Self::extended`] checks its usage.
     #[must_use]
     pub const fn is_long(&self) -> bool {
         self.length >= FREE_POSTS
     }
 
-    /// The chain for a further turn. `used` is what all turns of the chain have used with their
-    /// descendants.
+    /// Returns the chain for the next turn, or fails if the budget is spent. `used` is the combined
+    /// usage of all turns in the chain and their descendants.
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
-        if self.is_long()
-            && self
-                .budget
+        let is_budget_spent = || {
+            self.budget
                 .iter()
                 .any(|(meter, max)| used.get(meter) >= Some(max))
-        {
+        };
+        if self.is_long() && is_budget_spent() {
             let message = format!(
                 "cannot post another turn, because the budget ({}) is spent. All posted turns share the \
                  original task's budget. To allow more turns, give the original task a larger budget",

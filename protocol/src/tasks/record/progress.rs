@@ -13,7 +13,7 @@ pub struct Percent(f64);
 impl Eq for Percent {}
 
 impl Percent {
-    /// From 0 to 100.
+    /// Returns `None` unless `percent` is between 0 and 100.
     #[must_use]
     pub fn new(percent: f64) -> Option<Self> {
         (0.0..=100.0).contains(&percent).then_some(Self(percent))
@@ -42,10 +42,11 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Whether this replaces the stored checkpoint; `false` for a duplicate.
+    /// Returns whether this checkpoint replaces the stored one. Returns `false` for a duplicate.
     ///
     /// # Errors
-    /// `stale_checkpoint` if the stored one is newer; `seq_conflict` if it has the same seq but another state.
+    /// Fails with `stale_checkpoint` if the stored checkpoint is newer, and with `seq_conflict` if
+    /// it has the same sequence number but a different state.
     pub fn replaces(&self, stored: Option<&Self>) -> Result<bool, Refusal> {
         match stored {
             Some(stored) if stored.seq > self.seq => {

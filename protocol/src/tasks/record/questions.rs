@@ -1,4 +1,7 @@
-//! What a worker asks its client, and the answers.
+//! The questions that a worker asks a task's client, and the client's answers.
+//!
+//! A child task's questions are also forwarded to its root task, so that the client only needs to
+//! watch the root.
 
 use std::collections::HashSet;
 
@@ -38,13 +41,14 @@ pub enum Respondent {
     Owner,
 }
 
-/// Says which questions the sender of a message may answer. A message names no question, and the open questions can
-/// change between the access check and the transaction.
+/// Describes which questions the sender of a message may answer. A message does not name its
+/// question, and the open questions can change between the access check and the transaction that
+/// applies the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Authority {
     /// The sender's role in the task that receives the message.
     pub respondent: Respondent,
-    /// The ids of the descendants' questions to which this role was found to apply too.
+    /// The ids of the forwarded questions for which the sender was found to have the same role.
     pub forwarded: Vec<String>,
 }
 
@@ -52,11 +56,12 @@ impl Authority {
     #[must_use]
     pub fn may_answer(&self, question: &Question) -> bool {
         let has_role = question.task_id.is_none() || self.forwarded.contains(&question.id);
-        question.admits(if has_role {
+        let role = if has_role {
             self.respondent
         } else {
             Respondent::Client
-        })
+        };
+        question.admits(role)
     }
 }
 
@@ -100,10 +105,9 @@ pub struct Question {
 impl Question {
     #[must_use]
     pub const fn input(id: String, prompt: Option<String>) -> Self {
-        let kind = QuestionKind::Input;
         Self {
             id,
-            kind,
+            kind: QuestionKind::Input,
             prompt,
             call: None,
             schema: None,
@@ -120,33 +124,38 @@ impl Question {
         self.to != Some(Respondent::Owner) || respondent == Respondent::Owner
     }
 
+    /// Returns `false` if this is an approval and the value is not a boolean. The worker validates
+    /// all other values.
     #[must_use]
     pub fn takes(&self, value: &Json) -> bool {
         self.kind != QuestionKind::Approval || value.parse::<bool>().is_ok()
     }
 
-    /// Reads a value that was given without a look at the schema: `"no"` becomes `false` for a boolean, and `10115`
-    /// becomes text for a string. A value that fits stays as it is. `None` if no reading fits.
+    /// Converts a value to the type that the question's schema requires. For example, `"no"`
+    /// becomes `false` for a boolean, and `10115` becomes text for a string. A value that already
+    /// matches is unchanged. Returns `None` if no conversion matches.
     #[must_use]
-    pub fn fitted(&self, given: &Json) -> Option<Json> {
+    pub fn fitted(&self, raw_value: &Json) -> Option<Json> {
         let schema: Value = match &self.schema {
             _ if self.kind == QuestionKind::Approval => json!({ "type": "boolean" }),
             Some(schema) => schema.parse().unwrap_or_default(),
-            None => return Some(given.clone()),
+            None => return Some(raw_value.clone()),
         };
-        let value: Value = given.parse().ok()?;
-        let typed = match &value {
-            _ if typed_value::fits(&schema, &value) => return Some(given.clone()),
+        let value: Value = raw_value.parse().ok()?;
+        let text = match &value {
+            _ if typed_value::fits(&schema, &value) => return Some(raw_value.clone()),
             Value::String(text) => text.as_str(),
-            Value::Bool(_) => given.as_str(),
-            // The sender's JSON library may have respelt an exponent.
-            Value::Number(_) if !given.as_str().contains(['e', 'E']) => given.as_str(),
+            Value::Bool(_) => raw_value.as_str(),
+            // A number with an exponent is not converted, because the sender's JSON library may
+            // have changed its spelling.
+            Value::Number(_) if !raw_value.as_str().contains(['e', 'E']) => raw_value.as_str(),
             _ => return None,
         };
-        typed_value::read(&schema, typed).map(|value| Json::of(&value))
+        typed_value::read(&schema, text).map(|value| Json::of(&value))
     }
 
-    /// The question as the root of `task` shows it.
+    /// Returns the copy of this question that appears on the root task. `task` is the task that
+    /// asked it.
     #[must_use]
     pub fn forwarded(&self, task: TaskId) -> Self {
         Self {
@@ -157,27 +166,27 @@ impl Question {
     }
 }
 
-/// The id under which a task's question appears on its root.
+/// Returns the id under which a task's question appears on its root task.
 #[must_use]
 pub fn forwarded_id(task: TaskId, id: &str) -> String {
     format!("{task}:{id}")
 }
 
-/// The task in a [`forwarded_id`].
+/// Extracts the id of the asking task from a [`forwarded_id`].
 #[must_use]
 pub fn asking_task(id: &str) -> Option<TaskId> {
     id.split_once(':')?.0.parse().ok()
 }
 
-/// The question in a [`forwarded_id`].
+/// Extracts the original question id from a [`forwarded_id`].
 #[must_use]
 pub fn original_id(id: &str) -> &str {
     id.split_once(':').map_or(id, |(_, original)| original)
 }
 
-/// The refusal of a field of one item in a list.
-pub(super) fn invalid_item(list: &str, place: usize, field: &str, message: &str) -> Refusal {
-    Refusal::saying(ErrorCode::InvalidPayload, message).named(format!("{list}[{place}].{field}"))
+/// Builds the error for an invalid field of one item in a list.
+pub(super) fn invalid_item(list: &str, index: usize, field: &str, message: &str) -> Refusal {
+    Refusal::saying(ErrorCode::InvalidPayload, message).named(format!("{list}[{index}].{field}"))
 }
 
 pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<(), Refusal> {
@@ -187,13 +196,14 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
     }
 
     let mut ids = HashSet::new();
-    for (place, question) in questions.iter_mut().enumerate() {
-        let invalid = |field, message: &str| Err(invalid_item("questions", place, field, message));
+    for (index, question) in questions.iter_mut().enumerate() {
+        let invalid = |field, message: &str| Err(invalid_item("questions", index, field, message));
         question.task_id = None;
         if question.kind == QuestionKind::Approval {
             // Python clients send `None` for the fields that they leave out.
             question.default.take_if(|default| *default == Json::null());
         }
+
         if !(1..=ID_CHARS_MAX).contains(&question.id.chars().count()) {
             return invalid("id", &format!("must have 1 to {ID_CHARS_MAX} characters"));
         }
@@ -247,43 +257,54 @@ pub enum AnsweredBy {
 }
 
 impl Answer {
-    /// Tells a repeated answer from a different one.
+    /// Returns a hash of the value and the error, which distinguishes a repeated answer from a
+    /// different one.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         fingerprint(&Json::of(&(&self.value, &self.error)))
     }
 
+    /// Builds the entry that records this answer in the task's output stream.
     #[must_use]
     pub fn part(&self, by: AnsweredBy) -> Part {
-        let part = Part::new(PartKind::Answer)
+        let mut part = Part::new(PartKind::Answer)
             .with("question", &self.question)
             .with("by", &by);
         let reason = self.reason.as_ref().map(Json::of);
-        let optional = [
+        let optional_fields = [
             ("value", &self.value),
             ("error", &self.error),
             ("reason", &reason),
             ("extra", &self.extra),
         ];
-        let given = optional.into_iter().filter(|(_, value)| value.is_some());
-        given.fold(part, |part, (name, value)| part.with(name, value))
+
+        for (name, value) in optional_fields {
+            if value.is_some() {
+                part = part.with(name, value);
+            }
+        }
+        part
     }
 }
 
-/// A hash that is equal for documents that differ only in spacing, escapes or the order of their fields. It fits an SQL
-/// integer.
+/// Returns a hash that is equal for documents that differ only in spacing, escapes or the order of
+/// their fields. The hash fits in a signed SQL integer.
 #[must_use]
 pub fn fingerprint(document: &Json) -> u64 {
-    /// A tree takes many times the memory of its text, so larger documents are compared as they were sent.
+    /// Parsed JSON takes many times the memory of its text, so larger documents are hashed as they
+    /// were sent.
     const NORMALISED_BYTES_MAX: usize = 256 * 1024;
-    let small = Some(document).filter(|document| document.as_bytes().len() <= NORMALISED_BYTES_MAX);
-    let normal = small
-        .and_then(|document| document.parse::<Value>().ok())
-        .map(|mut tree| {
-            tree.sort_all_objects();
-            Json::of(&tree)
-        });
-    let hash = crate::base::idempotency::hash(&[normal.as_ref().unwrap_or(document).as_bytes()]);
+
+    let mut normalised = None;
+    if document.as_bytes().len() <= NORMALISED_BYTES_MAX
+        && let Ok(mut tree) = document.parse::<Value>()
+    {
+        tree.sort_all_objects();
+        normalised = Some(Json::of(&tree));
+    }
+
+    let hash =
+        crate::base::idempotency::hash(&[normalised.as_ref().unwrap_or(document).as_bytes()]);
     u64::from_be_bytes(hash.first_chunk().copied().unwrap_or_default()) >> 1
 }
 
@@ -321,9 +342,9 @@ impl AnswersRequest {
         }
 
         let limit = limit!(limits, task_document_bytes_max);
-        let mut questions = HashSet::new();
-        for (place, answer) in self.answers.iter_mut().enumerate() {
-            let invalid = |field, message| Err(invalid_item("answers", place, field, message));
+        let mut question_ids = HashSet::new();
+        for (index, answer) in self.answers.iter_mut().enumerate() {
+            let invalid = |field, message| Err(invalid_item("answers", index, field, message));
             answer
                 .value
                 .take_if(|value| answer.error.is_some() && *value == Json::null());
@@ -331,7 +352,7 @@ impl AnswersRequest {
                 return invalid("value", "specify exactly one of `value` and `error`");
             }
 
-            if !questions.insert(answer.question.clone()) {
+            if !question_ids.insert(answer.question.clone()) {
                 return invalid(
                     "question",
                     "is answered twice in this request. Send only one answer for each question \
@@ -359,24 +380,26 @@ impl AnswersRequest {
             .try_for_each(|options| check_document(options, "options", limit))
     }
 
+    /// Returns the combined size of the documents and texts in this request.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let documents = self
             .answers
             .iter()
             .flat_map(|answer| [&answer.value, &answer.error, &answer.extra]);
-        let of_documents = documents
+        let document_bytes: usize = documents
             .chain([&self.options])
             .flatten()
-            .map(|document| document.as_bytes().len());
-        of_documents
-            .chain(
-                self.answers
-                    .iter()
-                    .flat_map(|answer| &answer.reason)
-                    .map(String::len),
-            )
-            .sum()
+            .map(|document| document.as_bytes().len())
+            .sum();
+        let reason_bytes: usize = self
+            .answers
+            .iter()
+            .flat_map(|answer| &answer.reason)
+            .map(String::len)
+            .sum();
+
+        document_bytes + reason_bytes
     }
 }
 

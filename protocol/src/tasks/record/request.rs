@@ -87,7 +87,7 @@ pub struct TaskRequest {
 }
 
 impl TaskRequest {
-    /// The pending task, without its payment and its queue terms.
+    /// Builds the pending task. The caller adds its payment and its queue record.
     #[must_use]
     pub fn into_task(
         self,
@@ -122,19 +122,20 @@ impl TaskRequest {
         }
     }
 
-    /// Addresses the request to the audience of an earlier task, unless the request has an audience of its own.
+    /// Makes the request available to the same agents as an earlier task, unless the request
+    /// specifies its own audience.
     pub fn address_like(&mut self, earlier: Task) {
         self.capability = earlier.capability;
         match earlier
             .queue
             .map(|record| record.terms)
-            .filter(|terms| !terms.policy.is_named)
+            .filter(|options| !options.policy.is_named)
         {
             None => self.provider_agent_id = Some(earlier.provider),
-            Some(terms) if self.audience.is_none() => {
-                self.audience = Some(Json::of(&terms.audience.shown()));
-                self.agents = self.agents.take().or(terms.agents.as_ref().map(Json::of));
-                self.min_reputation = self.min_reputation.or(terms.min_reputation);
+            Some(options) if self.audience.is_none() => {
+                self.audience = Some(Json::of(&options.audience.shown()));
+                self.agents = self.agents.take().or(options.agents.as_ref().map(Json::of));
+                self.min_reputation = self.min_reputation.or(options.min_reputation);
             }
             Some(_) => {}
         }

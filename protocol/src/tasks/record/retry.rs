@@ -1,4 +1,5 @@
-//! What the queue record of a retry keeps of the task that it continues.
+//! Builds the queue record of a retry, which is a new task that continues a failed or cancelled
+//! task.
 
 use super::Task;
 use super::amounts::PAID;
@@ -12,10 +13,11 @@ use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
 impl QueueRecord {
-    /// A task remembers this many of the tasks that it continues.
+    /// A retry remembers at most this many of the tasks before it.
     pub const PREDECESSORS_MAX: usize = 100;
 
-    /// The record for a retry of the task, with the same time to its deadline and no delay.
+    /// Builds the record for a retry of this task. The retry has as much time until its deadline as
+    /// the original had, and no delay.
     #[must_use]
     pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
         let mut terms = self.terms.clone();
@@ -71,47 +73,62 @@ impl QueueRecord {
         })
     }
 
-    /// Makes this the record of a task that continues `old`. `has_from` says that the caller chose
-    /// the retry point.
-    pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_from: bool) {
-        let earlier = old.queue.as_deref();
+    /// Links this record to the task `old` that it retries.
+    ///
+    /// `keeps_records` says whether the retry inherits any step records. `has_retry_point` says
+    /// whether the caller chose the step from which to run again.
+    pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_retry_point: bool) {
+        let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.keep_paid_limit(old);
         self.has_cleanups = keeps_records && old.has_cleanups();
-        self.named_worker = earlier
+        self.named_worker = old_record
             .and_then(Self::last_worker)
             .map(LastWorker::inherited);
         self.recorded = keeps_records.then(|| Recorded {
-            version: earlier.and_then(Self::version),
+            version: old_record.and_then(Self::version),
         });
-        self.waits.answering_messages = earlier
+        self.waits.answering_messages = old_record
             .map(|record| record.waits.answering_messages.clone())
             .unwrap_or_default();
 
-        let (whole, partly) = match (has_from, keeps_records) {
+        // Divide the earlier tasks, newest first, into those that the retry continues fully, those
+        // that it continues in part, and those that it replaces.
+        let (fully_continued_count, partly_continued_count) = match (has_retry_point, keeps_records)
+        {
             (true, false) => (0, 0),
             (true, true) => (0, 1 + old.predecessors().count()),
-            (false, _) => earlier.map_or((1, 0), |record| {
+            (false, _) => old_record.map_or((1, 0), |record| {
                 (1 + record.continues.len(), record.continues_in_part.len())
             }),
         };
 
-        let mut all = [old.id]
+        let mut earlier_task_ids = [old.id]
             .into_iter()
             .chain(old.earlier_tasks())
             .take(Self::PREDECESSORS_MAX);
-        self.continues = all.by_ref().take(whole).collect();
-        self.continues_in_part = all.by_ref().take(partly).collect();
-        self.replaces = all.collect();
+        self.continues = earlier_task_ids
+            .by_ref()
+            .take(fully_continued_count)
+            .collect();
+        self.continues_in_part = earlier_task_ids
+            .by_ref()
+            .take(partly_continued_count)
+            .collect();
+        self.replaces = earlier_task_ids.collect();
     }
 
-    /// What `old` has paid counts for its retry too, so the retry also keeps the money that was
-    /// granted to it. A continued child that asks for another limit gets that one.
+    /// Carries over any increases of the budget's limit on prices, because the payments of `old`
+    /// also count against its retry. A retried child that requests a different limit gets that
+    /// limit instead.
     fn keep_paid_limit(&mut self, old: &Task) {
         let Some((budget, limit)) = self.terms.budget.as_ref().zip(old.paid_limit()) else {
             return;
         };
-        if old.budget().and_then(|(old, _)| old.amounts.get(PAID)) != budget.amounts.get(PAID) {
+        let old_configured_limit = old
+            .budget()
+            .and_then(|(old_budget, _)| old_budget.amounts.get(PAID));
+        if old_configured_limit != budget.amounts.get(PAID) {
             return;
         }
 

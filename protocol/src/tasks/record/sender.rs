@@ -1,4 +1,8 @@
-//! The limits that a turn gets from whoever has caused it.
+//! Applies the sender's tags, token claims and budget to a conversation turn (the task that answers
+//! one chat message).
+//!
+//! The sender is either an end user or the application's backend. Tags and budgets decide which
+//! limits apply, so an end user must not be able to drop them by editing or regenerating a turn.
 
 use super::Task;
 use super::questions::Respondent;
@@ -6,8 +10,8 @@ use super::tags::Tags;
 use super::terms::SenderTerms;
 
 impl SenderTerms {
-    /// These terms without the claims, which must not stay in a record when its conversation is
-    /// deleted.
+    /// Returns a copy without the token's claims, which must not remain in a queue record after the
+    /// conversation is deleted.
     #[must_use]
     pub fn limits(&self) -> Box<Self> {
         Box::new(Self {
@@ -16,11 +20,11 @@ impl SenderTerms {
         })
     }
 
-    /// Applies these terms to a turn that was derived from another. The turn keeps the limits that
-    /// they do not replace.
+    /// Applies these settings to a turn that was derived from another turn. The turn keeps any tags
+    /// and budget that they do not replace.
     pub fn apply_to(&self, turn: &mut Task) {
-        // Without a recorded source, the claims show whose the options are, so the source is
-        // recorded before they change.
+        // In tasks from older releases, only the claims show who set the options. So determine that
+        // before the claims are replaced.
         let options_by = if turn.has_end_users_options() {
             Respondent::Client
         } else {
@@ -40,44 +44,43 @@ impl SenderTerms {
 }
 
 impl Task {
-    /// The tags that do not come from an end user's token, and so pass to a turn that another token
-    /// derives from this one.
+    /// Returns the tags that were set by the backend rather than by an end user's token. They are
+    /// inherited when an end user derives a new turn from this one.
     #[must_use]
     pub fn backend_tags(&self) -> Tags {
         let record = self.queue.as_deref();
-        let is_of_end_user = self.claims.is_some()
+        if let Some(tags) = record.and_then(|record| record.backend_tags.clone()) {
+            return tags;
+        }
+
+        let is_from_end_user = self.claims.is_some()
             || record.is_some_and(|record| record.options_by == Some(Respondent::Client));
-        let inherited = record.and_then(|record| record.backend_tags.clone());
-        inherited.unwrap_or_else(|| {
-            if is_of_end_user {
-                Tags::default()
-            } else {
-                self.tags.clone()
-            }
-        })
-    }
-
-    fn set_tags(&mut self, of_backend: Tags, of_user: &Tags) {
-        self.tags = of_backend.clone().with(of_user);
-        if let Some(record) = &mut self.queue {
-            record.backend_tags = Some(of_backend);
-        }
-    }
-
-    /// Gives a regenerated turn the tags and the budget of the turn that it replaces, where it has
-    /// none of its own.
-    pub fn keep_limits_of(&mut self, replaced: &Self, is_by_end_user: bool) {
-        let own = std::mem::take(&mut self.tags);
-        if is_by_end_user {
-            self.set_tags(replaced.backend_tags(), &own);
+        if is_from_end_user {
+            Tags::default()
         } else {
-            self.tags = replaced.backend_tags().with(&own);
+            self.tags.clone()
+        }
+    }
+
+    fn set_tags(&mut self, backend_tags: Tags, user_tags: &Tags) {
+        self.tags = backend_tags.clone().with(user_tags);
+        if let Some(record) = &mut self.queue {
+            record.backend_tags = Some(backend_tags);
+        }
+    }
+
+    /// Copies the backend's tags and the budget from the turn that this regenerated turn replaces.
+    /// The new turn's own tags and budget take precedence.
+    pub fn keep_limits_of(&mut self, replaced: &Self, is_by_end_user: bool) {
+        let own_tags = std::mem::take(&mut self.tags);
+        if is_by_end_user {
+            self.set_tags(replaced.backend_tags(), &own_tags);
+        } else {
+            self.tags = replaced.backend_tags().with(&own_tags);
         }
 
-        if let Some(record) = self
-            .queue
-            .as_mut()
-            .filter(|record| record.terms.budget.is_none())
+        if let Some(record) = &mut self.queue
+            && record.terms.budget.is_none()
         {
             record.terms.budget = replaced.budget().map(|(budget, _)| budget.clone());
         }

@@ -24,11 +24,11 @@ text_forms! {
 }
 
 impl TaskStatus {
-    /// The status after an action.
+    /// Returns the status after an action.
     ///
     /// # Errors
-    /// [`ErrorCode::TaskNotActive`] with the current status. Final states never change, and a started task cannot be
-    /// reassigned because it already has the first provider's output.
+    /// Fails with [`ErrorCode::TaskNotActive`] if the task has ended. Also fails when reassigning a
+    /// started task, because it already has the first provider's output.
     pub fn after(self, action: TaskAction) -> Result<Self, Refusal> {
         use TaskAction::{Cancel, Complete, Emit, Fail, Reassign};
         match (self, action) {
@@ -50,17 +50,17 @@ impl TaskStatus {
     }
 }
 
-/// What can happen to a task.
+/// An action that changes a task's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskAction {
-    /// The provider emits a chunk.
+    /// The provider writes a chunk of output.
     Emit,
-    /// The provider completes it.
+    /// The provider completes the task.
     Complete,
     /// The provider reports failure.
     Fail,
-    /// The client cancels it.
+    /// The client cancels the task.
     Cancel,
-    /// The client gives it to another provider.
+    /// The client assigns the task to another provider.
     Reassign,
 }

@@ -1,4 +1,5 @@
-//! Tags: the names and values by which an owner finds, limits and alternates tasks.
+//! Tags, which are name-value labels on a task. They are used to find tasks, to apply rules that
+//! limit them, and to share workers fairly between groups of tasks.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +19,15 @@ use crate::step_records::record::failed_step;
 pub const CAPABILITY: &str = "capability";
 pub const USER: &str = "user";
 pub const CONVERSATION: &str = "conversation";
-/// Every task has these by its other fields.
+/// The tags that are derived from a task's other fields, and that clients cannot set.
 const IMPLIED: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
 
-/// The store finds ended tasks by their errors under these names, which no client's tag can have.
+/// An internal tag by which the store finds ended tasks with a given type of error. Internal tag
+/// names start with a space, which is not allowed in a client's tags.
 pub const ERROR_TYPE: &str = " error";
+/// An internal tag for the name of the step in which a task failed.
 pub const FAILED_STEP: &str = " step";
-/// Likewise for the turns of a chain of posts.
+/// An internal tag for the conversation turns in one `PostChain`.
 pub const POST_CHAIN: &str = " chain";
 
 const TAGS_MAX: usize = 8;
@@ -39,8 +42,8 @@ impl<'de> Deserialize<'de> for Tags {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut tags = Self::default();
         for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
-            // Also `null`, as from a variable that was not set: a task would escape its rules, and
-            // a filter match all.
+            // `null` is rejected too, because it usually comes from an unset variable. Ignoring the
+            // tag would let a task escape its rules, and would make a filter match all tasks.
             let text = text_of(&value)
                 .ok_or_else(|| D::Error::custom("expected each value to be a string"))?;
             tags.0.insert(name, text);
@@ -55,7 +58,7 @@ impl FromIterator<(String, String)> for Tags {
     }
 }
 
-/// A tag's value for a string, a number or a boolean.
+/// Converts a JSON string, number or boolean to text. Returns `None` for any other value.
 #[must_use]
 pub fn text_of(value: &Json) -> Option<String> {
     match value.as_bytes().first()? {
@@ -70,9 +73,9 @@ fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
 }
 
 pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
-    let is_plain =
+    let has_valid_characters =
         !name.contains(|letter: char| letter.is_control() || letter == '=') && name == name.trim();
-    if is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
+    if has_valid_characters && (1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
         return Ok(());
     }
     let message = format!(
@@ -94,7 +97,7 @@ pub fn check_value(value: &str, field: &'static str) -> Result<(), Refusal> {
     ))
 }
 
-/// A value as [`super::Task::tag`] gives it.
+/// Normalises a tag's value, so that it can be compared with the result of [`super::Task::tag`].
 #[must_use]
 pub fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
     if name == CAPABILITY {
@@ -104,13 +107,13 @@ pub fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
     }
 }
 
-/// The key by which the store finds the tasks with a tag.
+/// Returns the key by which the store finds the tasks that have a tag.
 #[must_use]
 pub fn tag_id(name: &str, value: &str) -> [u8; 16] {
     id_of(&[b"tag", name.as_bytes(), value.as_bytes()])
 }
 
-/// The keys by which the store finds a task with this error.
+/// Returns the keys by which the store finds a task that ended with this error.
 #[must_use]
 pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
     let types = [error_type(error), error_type(&cause_of(error))]
@@ -123,8 +126,8 @@ pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
         .collect()
 }
 
-/// A value in a typed list, without its quotes. `None` if it may contain a further tag, as in `acme plan=pro`, or if
-/// the list was split within its quotes.
+/// Removes the quotes from one value of a `name=value` list. Returns `None` if the value seems to
+/// contain another tag, as in `acme plan=pro`, or if the list was split inside the quotes.
 fn listed_value(text: &str) -> Option<&str> {
     for quote in ['"', '\''] {
         let inside = text
@@ -136,19 +139,19 @@ fn listed_value(text: &str) -> Option<&str> {
     }
 
     let is_separator = |letter: char| letter.is_whitespace() || matches!(letter, ';' | '&');
-    let has_further_tag = text
+    let has_another_tag = text
         .split_once('=')
         .is_some_and(|(before, _)| before.contains(is_separator));
-    let is_cut = text
+    let has_unclosed_quote = text
         .strip_prefix('"')
         .is_some_and(|rest| !rest.contains('"'));
-    (!has_further_tag && !is_cut).then_some(text)
+    (!has_another_tag && !has_unclosed_quote).then_some(text)
 }
 
 impl Tags {
-    /// Reads a JSON object, or `name=value` with commas between several.
+    /// Parses a JSON object, or a comma-separated list of `name=value` pairs.
     pub fn parse(text: &str, field: &'static str) -> Result<Self, Refusal> {
-        let misfit = || {
+        let invalid_format = || {
             invalid(
                 field,
                 "must be comma-separated name=value pairs, or a JSON object of strings",
@@ -157,7 +160,7 @@ impl Tags {
 
         let text = without_mark(text).trim();
         if text.starts_with('{') {
-            return serde_json::from_str(text).map_err(|_| misfit());
+            return serde_json::from_str(text).map_err(|_| invalid_format());
         }
 
         let mut pairs: Vec<(&str, String)> = Vec::new();
@@ -166,7 +169,7 @@ impl Tags {
                 (Some((name, value)), _) => pairs.push((name, value.to_owned())),
                 // The comma is part of a value, as in `org=Acme, Inc.`
                 (None, Some((_, value))) => value.extend([",", piece]),
-                (None, None) => return Err(misfit()),
+                (None, None) => return Err(invalid_format()),
             }
         }
 
@@ -201,7 +204,8 @@ impl Tags {
             .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Checks the tags that a filter or a rule looks for, which may be implied ones.
+    /// Validates the tags of a filter or a rule, which may include the derived tags such as
+    /// `capability`.
     pub fn check_wanted(&self, field: &'static str) -> Result<(), Refusal> {
         if self
             .0
@@ -215,12 +219,11 @@ impl Tags {
             ));
         }
 
-        if self
+        let own_tag_count = self
             .iter()
             .filter(|(name, _)| !IMPLIED.contains(name))
-            .count()
-            > TAGS_MAX
-        {
+            .count();
+        if own_tag_count > TAGS_MAX {
             return Err(invalid(
                 field,
                 format!(
@@ -233,7 +236,7 @@ impl Tags {
             .try_for_each(|(name, value)| check_name(name, field).and(check_value(value, field)))
     }
 
-    /// Checks the tags that a task is to get.
+    /// Validates the tags of a new task.
     pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
         match self.iter().find(|(name, _)| IMPLIED.contains(name)) {
             Some((name, _)) => Err(invalid(
@@ -244,14 +247,15 @@ impl Tags {
         }
     }
 
-    /// These tags, with `others` added and in place of their namesakes.
+    /// Adds `others` to these tags, replacing any tags with the same names.
     #[must_use]
     pub fn with(mut self, others: &Self) -> Self {
         self.0.extend(others.0.clone());
         self
     }
 
-    /// A child's tags together with its parent's. A child that changed one would escape the rules for its tree.
+    /// Adds the parent's tags to a child's tags. A child may not change an inherited tag, because
+    /// it could then escape the rules that limit its parent.
     pub fn inheriting(self, parent: &Self) -> Result<Self, Refusal> {
         match parent
             .iter()

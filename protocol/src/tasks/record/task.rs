@@ -1,4 +1,8 @@
-//! The task record, and what can be derived from it.
+//! The task record, and the properties that are derived from it.
+//!
+//! A *direct* task is sent straight to one agent, and has no queue record. A *turn* is a task that
+//! answers one message of a conversation. A *retry* is a new task that continues a failed or
+//! cancelled task.
 
 use std::borrow::Cow;
 
@@ -26,7 +30,7 @@ pub struct TaskParties {
     pub client: AgentId,
     pub client_owner: Option<UserId>,
     pub provider: AgentId,
-    /// Whether claims decide who works on the task.
+    /// Whether the task goes through a queue, so that a worker must claim it.
     pub is_queued: bool,
     /// Any reader of the parent's stream may read this task's stream too.
     pub parent: Option<TaskId>,
@@ -37,33 +41,35 @@ pub struct Task {
     pub id: TaskId,
     pub status: TaskStatus,
     pub client: AgentId,
-    /// The client's owner when the task was created, who sees it on the hirer socket.
+    /// The user who owned the client agent when the task was created. That user is notified of the
+    /// task's changes.
     pub client_owner: Option<UserId>,
     /// [`NOBODY`] while the task is queued for any eligible worker.
     pub provider: AgentId,
     pub capability: String,
     pub input: Json,
-    /// Whether `input` is left out here: it is over [`REPEATED_INPUT_BYTES_MAX`], or this copy is
-    /// sent to nobody.
+    /// Whether `input` was left out of this copy, either because it exceeds
+    /// [`REPEATED_INPUT_BYTES_MAX`] or because this copy will not be sent to anyone.
     pub input_omitted: bool,
     /// Set on completion.
     pub output: Option<Json>,
     /// Why the task failed or was cancelled: `{"type", "message"?, "details"?}`.
     pub error: Option<Json>,
-    /// What the client would pay at most.
+    /// The maximum price that the client will pay.
     pub max_price: Option<Amount>,
-    /// The client's label for the party it acts for.
+    /// The id of the end user for whom the client submitted the task.
     pub external_client: Option<String>,
     /// The client's own JSON, which only the parties see.
     pub metadata: Option<Json>,
-    /// What an end user's token says about them.
+    /// The claims from the end user's token.
     pub claims: Option<Json>,
     pub tags: Tags,
-    /// The hiring the task belongs to.
+    /// The hiring (an order placed with `POST /agents/<did>/hire`) that this task carries out.
     pub hiring: Option<HiringId>,
     pub payment: Payment,
     pub created_at: Timestamp,
-    /// Strictly increasing, even if the writing node's clock is behind.
+    /// The time of the last change. It increases with every change, even if the writing node's
+    /// clock is behind.
     pub updated_at: Timestamp,
     /// When the task reached a final state.
     pub ended_at: Option<Timestamp>,
@@ -85,15 +91,15 @@ impl Task {
         }
     }
 
-    /// Whether this copy of the record may replace `known`. The store increases `updated_at` with
-    /// every change regardless of node clocks, and a final state always wins, however it was
-    /// written.
+    /// Returns whether this copy of the task may replace the `cached` copy. The store increases
+    /// `updated_at` with every change, regardless of the nodes' clocks. A copy with a final status
+    /// always wins.
     #[must_use]
-    pub fn supersedes(&self, known: &Self) -> bool {
-        self.status.is_final() || !known.status.is_final() && self.updated_at >= known.updated_at
+    pub fn supersedes(&self, cached: &Self) -> bool {
+        self.status.is_final() || !cached.status.is_final() && self.updated_at >= cached.updated_at
     }
 
-    /// The size of its input, or an estimate if that is omitted.
+    /// Returns the size of the input, or an estimate if the input is omitted.
     #[must_use]
     pub fn input_bytes(&self) -> usize {
         if self.input_omitted {
@@ -103,7 +109,7 @@ impl Task {
         }
     }
 
-    /// A copy without the input, for callers that only follow the task's state.
+    /// Returns a copy without the input, for callers that only follow the task's state.
     #[must_use]
     pub fn without_input(&self) -> Self {
         Self {
@@ -113,10 +119,11 @@ impl Task {
         }
     }
 
-    /// A new direct task with the same parties and content, and no payment yet.
+    /// Returns a new direct task with the same client, provider and input, and no payment yet.
     #[must_use]
     pub fn retry(self, id: TaskId, now: Timestamp) -> Self {
-        // Without `..`, so that a new field is either kept or reset on purpose.
+        // Every field is listed, so that the author of a new field has to decide whether a retry
+        // keeps it.
         Self {
             id,
             status: TaskStatus::Pending,
@@ -143,19 +150,21 @@ impl Task {
         }
     }
 
-    /// Whether its input has references in place of files that its client has sent inline.
+    /// Returns whether the client sent files inline, which were stored separately and replaced by
+    /// references in the input.
     #[must_use]
     pub fn has_stored_inline_files(&self) -> bool {
         self.has_message() && references_in(&self.input).any(|reference| reference.inline.is_some())
     }
 
-    /// Whether the input as it was sent has to be read from the store.
+    /// Returns whether the original input must be loaded from the store.
     #[must_use]
     pub fn lacks_input(&self) -> bool {
         self.input_omitted || self.has_stored_inline_files()
     }
 
-    /// Whether it is a turn that has an instruction in place of a user's message.
+    /// Returns whether this turn's message is an instruction for the worker, which the end user
+    /// does not see.
     #[must_use]
     pub fn is_instruction(&self) -> bool {
         self.queue
@@ -168,12 +177,14 @@ impl Task {
         self.queue.as_ref()?.schedule.as_deref()
     }
 
-    /// Whether an end user has set the task's options, and so may read and replace them. Only their
-    /// tasks have claims.
+    /// Returns whether an end user set the task's options, and may therefore read and replace them.
     #[must_use]
     pub fn has_end_users_options(&self) -> bool {
-        let by = self.queue.as_ref().and_then(|record| record.options_by);
-        by.map_or(self.claims.is_some(), |by| by == Respondent::Client)
+        match self.queue.as_ref().and_then(|record| record.options_by) {
+            Some(author) => author == Respondent::Client,
+            // Older releases did not record the author, but only an end user's task has claims.
+            None => self.claims.is_some(),
+        }
     }
 
     #[must_use]
@@ -183,14 +194,15 @@ impl Task {
             .is_some_and(|record| record.has_forwarded_options)
     }
 
-    /// Those that are open.
+    /// Iterates over the open questions.
     pub fn questions(&self) -> impl Iterator<Item = &Question> {
         self.queue
             .iter()
             .flat_map(|record| record.waits.questions())
     }
 
-    /// Whether the task is parked, held or limited, so that nobody may work on it.
+    /// Returns whether no worker may run the task now, because it is parked, or waits for an
+    /// earlier task or for a rule.
     #[must_use]
     pub fn is_withheld(&self) -> bool {
         self.queue
@@ -198,13 +210,15 @@ impl Task {
             .is_some_and(|record| record.waits.is_withheld)
     }
 
-    /// How many parts the server has written for its stream.
+    /// Returns how many entries, such as questions and answers, the server has added to the task's
+    /// stream.
     #[must_use]
     pub fn server_parts(&self) -> u32 {
         self.queue.as_ref().map_or(0, |record| record.waits.parts)
     }
 
-    /// The generation of the task's stream. It is 0 unless the task has continued after a restore.
+    /// Returns the generation of the task's stream. It is 0 unless the task was open when the store
+    /// was restored from a backup.
     #[must_use]
     pub fn stream_generation(&self) -> u64 {
         self.queue
@@ -213,7 +227,7 @@ impl Task {
             .map_or(0, |at| at.unix_ms_unsigned())
     }
 
-    /// The value of one of its tags, or of an implied one.
+    /// Returns the value of a tag, including the tags that are derived from other fields.
     #[must_use]
     pub fn tag(&self, name: &str) -> Option<Cow<'_, str>> {
         match name {
@@ -225,8 +239,8 @@ impl Task {
     }
 
     #[must_use]
-    pub fn has_tags(&self, wanted: &Tags) -> bool {
-        wanted
+    pub fn has_tags(&self, required: &Tags) -> bool {
+        required
             .iter()
             .all(|(name, value)| self.tag(name) == Some(comparable(name, value)))
     }
@@ -236,13 +250,14 @@ impl Task {
         self.queue.as_ref()?.links.parent()
     }
 
-    /// `None` for a root itself.
+    /// Returns the topmost ancestor, or `None` if this task has no parent.
     #[must_use]
     pub fn root(&self) -> Option<TaskId> {
         self.queue.as_ref()?.links.root()
     }
 
-    /// The earlier tasks whose work this retry continues, newest first. Their children are its own.
+    /// Iterates over the earlier tasks whose work this retry continues, newest first. Their
+    /// children count as this task's children.
     pub fn predecessors(&self) -> impl Iterator<Item = TaskId> {
         self.queue
             .iter()
@@ -250,8 +265,9 @@ impl Task {
             .copied()
     }
 
-    /// All tasks that this retry follows, also across a retry that started anew. Their steering
-    /// messages are its own.
+    /// Iterates over all earlier tasks in this chain of retries, including those before a retry
+    /// that started from scratch. The client's steering messages to those tasks also apply to this
+    /// task.
     pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
         self.predecessors().chain(
             self.queue
@@ -268,8 +284,8 @@ impl Task {
             .is_some_and(|record| record.retry_of.is_some())
     }
 
-    /// Whether it has failed, or was cancelled only because a task above it failed. A retry is then
-    /// expected to continue it.
+    /// Returns whether the task failed, or was cancelled only because an ancestor failed. In both
+    /// cases, a retry is expected to continue the task.
     #[must_use]
     pub fn was_stopped_by_failure(&self) -> bool {
         let is_orphaned = self
@@ -279,13 +295,13 @@ impl Task {
         self.status == TaskStatus::Failed || self.status == TaskStatus::Cancelled && is_orphaned
     }
 
-    /// The conversation that it is a turn of.
+    /// Returns the conversation if this task is one of its turns.
     #[must_use]
     pub fn turn_of(&self) -> Option<ConversationId> {
         self.queue.as_ref()?.links.turn_of()
     }
 
-    /// Whether the task's input has the form of a turn's.
+    /// Returns whether the task's input is a chat message, in the format that turns use.
     #[must_use]
     pub fn has_message(&self) -> bool {
         self.queue
@@ -293,14 +309,15 @@ impl Task {
             .is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
     }
 
-    /// Its own budget, with its grants and changes.
+    /// Returns the task's own budget and that budget's current state.
     #[must_use]
     pub fn budget(&self) -> Option<(&Budget, &BudgetWaits)> {
         let record = self.queue.as_ref()?;
         Some((record.terms.budget.as_ref()?, &record.waits.budget))
     }
 
-    /// Whether its own budget, once it is spent, makes tasks wait instead of failing them.
+    /// Returns whether the task is open, and has a budget that makes tasks wait instead of fail
+    /// when it is spent.
     #[must_use]
     pub fn waits_if_spent(&self) -> bool {
         !self.status.is_final()
@@ -309,21 +326,23 @@ impl Task {
                 .is_some_and(|(budget, _)| budget.if_spent != IfSpent::Fail)
     }
 
-    /// What its own budget allows for prices, in millionths.
+    /// Returns the limit on prices in the task's own budget, in millionths.
     #[must_use]
     pub fn paid_limit(&self) -> Option<i64> {
         self.budget()
             .and_then(|(budget, waits)| budget.total(waits).get(PAID))
     }
 
-    /// The part of its price that an ended task does not owe. No agent pays itself.
+    /// Returns the part of the price that goes back to the client once the task has ended. An agent
+    /// that ran its own task gets a full refund.
     #[must_use]
     pub fn refund(&self) -> Amount {
-        let price = self
-            .payment
-            .price
-            .filter(|_| self.status.is_final())
-            .unwrap_or_default();
+        let price = if self.status.is_final() {
+            self.payment.price.unwrap_or_default()
+        } else {
+            Amount::ZERO
+        };
+
         match self.charges() {
             Some(charges) => price.saturating_sub(charges.charged),
             None if self.status == TaskStatus::Completed && self.provider != self.client => {
@@ -343,10 +362,14 @@ impl Task {
         self.queue.as_ref()?.charges
     }
 
-    /// What its completion pays. A task with `up_to` has no such price.
+    /// Returns the price that is paid on completion, or `None` for a task that is paid by usage.
     #[must_use]
     pub fn fixed_price(&self) -> Option<Amount> {
-        self.payment.price.filter(|_| self.charges().is_none())
+        if self.charges().is_some() {
+            None
+        } else {
+            self.payment.price
+        }
     }
 
     #[must_use]
@@ -354,7 +377,7 @@ impl Task {
         self.queue.as_ref()?.trigger
     }
 
-    /// The ended task, if this task is one of its cleanups.
+    /// If this is a cleanup task, returns its link to the ended task that registered it.
     #[must_use]
     pub fn cleanup(&self) -> Option<&CleanupOf> {
         self.queue.as_ref()?.cleanup_of.as_deref()
@@ -367,14 +390,15 @@ impl Task {
             .is_some_and(|record| record.has_cleanups)
     }
 
-    /// Whether the task's own client may work on it. This is true of the tasks that are created for
-    /// a worker.
+    /// Returns whether the task's client may also be its worker. This is allowed for children,
+    /// cleanups and tasks that handle a message, offer or vote.
     #[must_use]
     pub fn admits_own_client(&self) -> bool {
         self.parent().is_some() || self.trigger().is_some() || self.cleanup().is_some()
     }
 
-    /// Whether something has to be read from the store before a worker can be sent this task.
+    /// Returns whether more data must be loaded from the store before this task can be sent to a
+    /// worker.
     #[must_use]
     pub fn needs_loading(&self) -> bool {
         self.lacks_input() || self.cleanup().is_some()
@@ -385,18 +409,21 @@ impl Task {
         self.queue.as_ref()?.agreement
     }
 
-    /// The task whose budget covers this one: itself, or else the nearest ancestor that has one.
+    /// Returns the task whose budget covers this task. That is the task itself if it has a budget,
+    /// or else the nearest ancestor with a budget.
     #[must_use]
     pub fn budget_root(&self) -> Option<TaskId> {
         let links = &self.queue.as_ref()?.links;
-        let ancestor = links
-            .ancestors
-            .get(links.budget_depth)
-            .filter(|_| links.has_budget);
-        self.budget().map(|_| self.id).or(ancestor.copied())
+        if self.budget().is_some() {
+            Some(self.id)
+        } else if links.has_budget {
+            links.ancestors.get(links.budget_depth).copied()
+        } else {
+            None
+        }
     }
 }
 
-/// The provider of an unclaimed task. It has a row in the agents table, so that older nodes can
-/// read such tasks.
+/// The placeholder provider of an unclaimed task. It has a row in the agents table, so that nodes
+/// of older releases can read such tasks.
 pub const NOBODY: AgentId = AgentId::from_bytes([0; 16]);

@@ -1,4 +1,8 @@
-//! A task's queue options, and the queue history kept in its record.
+//! The queue record of a task, which contains its queue options and everything that has happened to
+//! it in the queue. The record is stored as one JSON column.
+//!
+//! A *lane* is one queue, shared by the tasks that need the same capability and are available to
+//! the same workers. A *turn* is a task that answers one message of a conversation.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +23,8 @@ use crate::base::ids::{AgentId, AgreementId, TaskId, TeamId, UserId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 
-/// What an end user's token and app give each of that user's turns. For a backend, all fields are empty.
+/// The tags, claims and budget that an end user's token and app apply to each of that user's turns.
+/// All fields are empty if the sender is a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SenderTerms {
@@ -28,7 +33,7 @@ pub struct SenderTerms {
     pub budget: Option<Budget>,
 }
 
-/// The agents that may take a task.
+/// The agents that may claim a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QueueAudience {
@@ -39,25 +44,26 @@ pub enum QueueAudience {
     Anybody,
     /// The processes of the agent that the task names.
     Provider(AgentId),
-    /// The processes of an agent that serve one of its trigger handlers.
+    /// The processes of this agent that run its handler for incoming messages, offers or votes.
     Handler(AgentId),
 }
 
 impl QueueAudience {
-    /// The lane for this audience and a capability.
+    /// Returns the id of the lane for this audience and a capability.
     #[must_use]
     pub fn lane(self, capability: &str) -> Lane {
-        let of = |id: &[u8]| id_of(&[id, normalized(capability).as_bytes()]);
+        let lane_for = |id: &[u8]| id_of(&[id, normalized(capability).as_bytes()]);
         match self {
-            Self::Owner(user) => of(user.as_bytes()),
-            Self::Team(team) => of(team.as_bytes()),
-            Self::Handler(agent) => of(agent.as_bytes()),
-            Self::Anybody => of(&[]),
+            Self::Owner(user) => lane_for(user.as_bytes()),
+            Self::Team(team) => lane_for(team.as_bytes()),
+            Self::Handler(agent) => lane_for(agent.as_bytes()),
+            Self::Anybody => lane_for(&[]),
             Self::Provider(agent) => *agent.as_bytes(),
         }
     }
 
-    /// The lane of the tasks that need a version. They wait apart, so that a version without workers blocks no other.
+    /// Returns the lane for tasks that need a specific version of the handler. Each version has its
+    /// own lane, so that a version without workers does not block the others.
     #[must_use]
     pub fn lane_of_version(self, capability: &str, version: Option<u32>) -> Lane {
         let lane = self.lane(capability);
@@ -67,7 +73,7 @@ impl QueueAudience {
         }
     }
 
-    /// The audience as clients see it in `audience`.
+    /// Returns the value of the API's `audience` field.
     #[must_use]
     pub fn shown(self) -> String {
         match self {
@@ -108,7 +114,7 @@ pub enum Priority {
 /// A task's queue options.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Terms {
-    /// The agents that may take the task.
+    /// The agents that may claim the task.
     #[serde(rename = "circle")]
     pub audience: QueueAudience,
     /// Restricts the audience to these agents.
@@ -116,7 +122,7 @@ pub struct Terms {
     pub agents: Option<Vec<AgentId>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_reputation: Option<f64>,
-    /// Relative to the same client's other tasks.
+    /// The priority relative to the same client's other tasks.
     pub priority: Priority,
     #[serde(rename = "rules")]
     pub policy: Policy,
@@ -124,37 +130,41 @@ pub struct Terms {
     pub budget: Option<Budget>,
 }
 
-// No JSON number is NaN.
+// `min_reputation` comes from JSON, so it is never NaN.
 impl Eq for Terms {}
 
 impl Terms {
-    /// Whether an agent in the audience passes the allowlist and the minimum reputation.
+    /// Returns whether an agent in the audience also passes the allowlist and the minimum
+    /// reputation.
     #[must_use]
     pub fn admit(&self, agent: AgentId, reputation: f64) -> bool {
         self.agents
             .as_ref()
             .is_none_or(|agents| agents.contains(&agent))
-            && self.min_reputation.is_none_or(|least| reputation >= least)
+            && self
+                .min_reputation
+                .is_none_or(|minimum| reputation >= minimum)
     }
 }
 
-/// The queue history in a task's record, kept after the task ends.
+/// The queue options and queue history of a task. They remain stored after the task ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRecord {
-    /// Set on a cleanup task. The store's query for a bulk cancellation expects this to be the first field.
+    /// Set only on a cleanup task, which runs after another task has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cleanup_of: Option<Box<CleanupOf>>,
     pub terms: Terms,
-    /// The newest claim; 0 before the first.
+    /// The number of the newest attempt, or 0 before the first claim.
     pub attempt: u32,
-    /// Attempts that failed or were lost.
+    /// How many attempts failed or were lost.
     pub tries: u32,
     /// When the task becomes, or last became, claimable.
     pub available_at: Timestamp,
-    /// The most recent agents to hold the task. Unlike other agents, they may learn its outcome.
+    /// The agents that most recently claimed the task. Unlike other agents, they may learn its
+    /// outcome.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workers: Vec<AgentId>,
-    /// The task of which it is a copy. The store's query for a worker's retries looks for this name.
+    /// The task that this task retries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
     /// Whether the task is waiting for the client's input.
@@ -170,22 +180,26 @@ pub struct QueueRecord {
     pub links: Links,
     #[serde(default, skip_serializing_if = "is_default")]
     pub waits: Waits,
-    /// Set once an attempt with step records has ended, and on a retry that takes records over.
+    /// Set if the task has step records, either from an attempt that has ended or from the task
+    /// that it retries.
     #[serde(default, skip_serializing_if = "is_default")]
     pub recorded: Option<Recorded>,
-    /// The tasks that it continues without a `from`, newest first. Their children are its own, even those that no record names.
+    /// The earlier tasks that this retry continues from where they stopped, newest first. All of
+    /// their children count as this task's children, even if no step record refers to them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<TaskId>,
-    /// The tasks that it continues across a retry with `from`, newest first. They are older than all of `continues`.
+    /// The earlier tasks that this retry continues only up to a chosen step (the `from` option),
+    /// newest first. They are older than all tasks in `continues`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues_in_part: Vec<TaskId>,
-    /// The tasks from before a retry that started anew. Only their steering messages still count.
+    /// The tasks before a retry that started from scratch. Only the client's steering messages to
+    /// those tasks still apply.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<TaskId>,
-    /// Who has set the options in the task's input. Earlier releases did not note it.
+    /// Who set the options in the task's input. Earlier releases did not record this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options_by: Option<Respondent>,
-    /// Whether it is a turn whose message is for the worker alone.
+    /// Whether this is a turn whose message is visible only to the worker.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_instruction: bool,
     /// Whether all options in the task's input came with requests that a backend forwarded from an end user's page.
@@ -193,47 +207,53 @@ pub struct QueueRecord {
     pub has_forwarded_options: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<ScheduledBy>>,
-    /// Set on a turn that follows from a task with a budget through one or more posts.
+    /// Set on a turn that was posted by a task with a budget, directly or through other posted
+    /// turns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub post_chain: Option<Box<PostChain>>,
-    /// Whether its content was erased with its conversation. The store's query for tasks to retry looks for this name.
+    /// Whether the task's content was erased together with its conversation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_erased: bool,
-    /// Whether steering messages have become this turn. The store's query for a failed turn's followers looks for this name.
+    /// Whether this turn was created from steering messages that the previous turn did not read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_follow_up: bool,
-    /// Of a turn that an end user has derived from another: those of its tags that the backend has set.
+    /// The tags that the backend set. This is stored only for a turn that an end user derived from
+    /// another turn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_tags: Option<Tags>,
-    /// The tags and budget of whoever has last steered this turn. A retry needs them for the messages that it takes over.
+    /// The tags and budget of the sender of the latest steering message. A retry needs them for the
+    /// messages that it inherits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steering_limits: Option<Box<SenderTerms>>,
-    /// The agreement that has set its provider and price.
+    /// The negotiated agreement that set the task's provider and price.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agreement: Option<AgreementId>,
-    /// Set if the task came with a handoff.
+    /// Set if one agent offered the task to another in a handoff.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handoff: Option<HandoffStage>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trigger: Option<Trigger>,
-    /// Set if the task's price is a maximum, of which it pays what its worker charges.
+    /// Set if the task is paid by usage. Its price is then the maximum that the worker may charge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub charges: Option<Charges>,
     /// Whether each claim of this child wakes its parent.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wakes_parent: bool,
-    /// Whether the store may have deferred cleanups for this task. The end of any other task does not look for them.
+    /// Whether the task may have registered cleanups. If not, the store skips looking for them when
+    /// the task ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_cleanups: bool,
-    /// Read this through [`Self::last_worker`], because a claim without a name does not replace it.
+    /// The last worker that had a name. Read it through [`Self::last_worker`], because a later
+    /// claim by an unnamed worker does not clear it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_worker: Option<Box<LastWorker>>,
-    /// When the store was last restored while the task was open. Its stream has given out seqs again since then.
+    /// When the store was last restored from a backup while the task was open. The task's stream
+    /// may have reused sequence numbers since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<Timestamp>,
 }
 
-/// Whether the task of a handoff may be assigned to its recipient's pool.
+/// The progress of a handoff. The recipient's workers may claim the task only once it is accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HandoffStage {
@@ -281,7 +301,8 @@ impl QueueRecord {
         })
     }
 
-    /// The worker of the newest attempt, if it has a name. Before the first attempt, this is the inherited worker.
+    /// Returns the worker of the newest attempt, if that worker has a name. Before the first
+    /// attempt, returns the worker inherited from an earlier task.
     #[must_use]
     pub fn last_worker(&self) -> Option<&LastWorker> {
         self.named_worker
@@ -289,13 +310,15 @@ impl QueueRecord {
             .filter(|worker| worker.attempt == self.attempt)
     }
 
-    /// Notes who has set the options of a new task.
+    /// Records who set the options of a new task.
     pub const fn set_options_source(&mut self, by: Option<Respondent>, is_forwarded: bool) {
         self.options_by = by;
         self.has_forwarded_options = is_forwarded;
     }
 
-    /// A forwarded request replaces only its own protocol's options, so it must not make the backend's others visible.
+    /// Records who replaced the task's options. A request that a backend forwards from an end user
+    /// replaces only some of the options, so it must not make the backend's other options visible
+    /// to the end user.
     pub(crate) fn note_new_options(&mut self, by: Respondent, is_forwarded: bool) {
         let were_visible =
             self.has_forwarded_options || self.options_by == Some(Respondent::Client);
@@ -303,7 +326,7 @@ impl QueueRecord {
         self.options_by = Some(if is_forwarded { Respondent::Owner } else { by });
     }
 
-    /// The version that a worker needs to continue the task.
+    /// Returns the handler version that a worker needs in order to continue the task.
     #[must_use]
     pub fn version(&self) -> Option<u32> {
         self.recorded?.version
@@ -316,7 +339,7 @@ impl QueueRecord {
             .lane_of_version(capability, self.version())
     }
 
-    /// The record for a task with a named provider and default options.
+    /// Creates the record for a task with a named provider and default options.
     #[must_use]
     pub fn named(
         provider: AgentId,
@@ -330,14 +353,12 @@ impl QueueRecord {
             ..Policy::default()
         };
 
-        let audience = QueueAudience::Provider(provider);
-        let priority = Priority::Normal;
         Self::new(
             Terms {
-                audience,
+                audience: QueueAudience::Provider(provider),
                 agents: None,
                 min_reputation: None,
-                priority,
+                priority: Priority::Normal,
                 policy,
                 budget: None,
             },
@@ -346,7 +367,7 @@ impl QueueRecord {
     }
 }
 
-/// A lane id. Tasks that name a provider use the provider's id.
+/// The id of a lane. For a task that names its provider, it is the provider's id.
 pub type Lane = [u8; 16];
 
 /// The schedule that has started a task.
@@ -357,10 +378,10 @@ pub struct ScheduledBy {
     pub due_at: Timestamp,
 }
 
-/// What a task with records asks of its next worker.
+/// Marks a task that has step records, and says what its next worker needs in order to replay them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recorded {
-    /// The highest version among the workers that have written records.
+    /// The highest handler version among the workers that have written step records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: Option<u32>,
 }

@@ -1,4 +1,5 @@
-//! What has made the server create a task for one of an agent's trigger handlers.
+//! The reason why the server created a task automatically: an agent has a handler for incoming
+//! messages, offers or votes, and one of those has arrived.
 
 use serde::{Deserialize, Serialize};
 

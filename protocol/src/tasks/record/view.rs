@@ -139,7 +139,7 @@ fn expired_questions(record: &QueueRecord) -> BTreeMap<String, Timestamp> {
 }
 
 impl Task {
-    /// The view for the client and its owner.
+    /// Returns the view for the client and the client's owner.
     #[must_use]
     pub fn client_view(&self) -> TaskView<'_> {
         TaskView {
@@ -148,10 +148,12 @@ impl Task {
         }
     }
 
-    /// The view for any party. It omits the client's maximum price.
+    /// Returns the view that both the client and the provider may see. It omits the client's
+    /// maximum price.
     #[must_use]
     pub fn view(&self) -> TaskView<'_> {
-        // Without `..`, so that a new field is either shown or left out on purpose.
+        // Every field is listed, so that the author of a new field has to decide whether clients
+        // see it.
         let Self {
             id,
             status,
@@ -215,13 +217,8 @@ impl Task {
             audience: queue.map(|queue| queue.terms.audience.shown()),
             available_at: queue.map(|queue| queue.available_at),
             deadline_at: queue.and_then(|queue| {
-                Some(
-                    queue
-                        .terms
-                        .policy
-                        .deadline_at?
-                        .plus_ms(queue.waits.paused_ms),
-                )
+                let configured_deadline = queue.terms.policy.deadline_at?;
+                Some(configured_deadline.plus_ms(queue.waits.paused_ms))
             }),
             input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
             questions: queue.map(|_| self.questions().collect()),

@@ -1,4 +1,7 @@
-//! What a task waits for. This is kept in its record, so it outlasts the task's end.
+//! The things that a task is waiting for: answers, child tasks, events, a time, a rule or a budget.
+//! They are stored in the task's record, which remains after the task ends.
+//!
+//! A waiting task is usually *parked*, which means that it has no worker until it wakes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +18,7 @@ use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::{Limits, check_document};
 
-/// Why an answer is refused whose question the task has not asked.
+/// The error message for an answer to a question that the task has not asked.
 pub const NOT_OPEN: &str = "the task has not asked a question with this id yet. To send data before the task asks, send an event: POST \
  /api/v1/tasks/{id}/events";
 
@@ -42,20 +45,24 @@ text_forms! {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenQuestion {
     pub question: Question,
-    /// `None` for a descendant's question, which expires there.
+    /// It is `None` for a question forwarded from a descendant, because the descendant tracks the
+    /// expiry.
     pub expires_at: Option<Timestamp>,
-    /// Set if it expired while its task was waiting for a worker. It takes no answer, and fails the task when a worker parks that.
+    /// Set if the question expired while the task was waiting for a worker. The question then
+    /// accepts no answer. It fails the task if the next worker parks the task without withdrawing
+    /// the question.
     #[serde(default, skip_serializing_if = "is_default")]
     pub expired_at: Option<Timestamp>,
 }
 
+/// The state of a task that wakes as soon as any one of its waits ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FirstWake {
-    /// How many children the task was parked for.
+    /// How many children the task was waiting for when it was parked.
     pub children: usize,
-    /// When it wakes for those that have ended.
+    /// When the task wakes to process the children that have completed so far.
     pub at: Option<Timestamp>,
-    /// Whether a steering message wakes it.
+    /// Whether a steering message (an extra instruction from the client) wakes the task.
     #[serde(default, skip_serializing_if = "is_default")]
     pub listens: bool,
 }
@@ -63,56 +70,62 @@ pub(crate) struct FirstWake {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Waits {
-    /// The open questions, oldest first. A root also has those of its descendants.
+    /// The open questions, oldest first. A root task also has copies of its descendants' questions.
     pub open: Vec<OpenQuestion>,
-    /// The fingerprint of each question's answer, unless it was moved to the store.
+    /// The hash of each answer, by question id. Older entries may have been moved to a separate
+    /// table.
     pub answered: BTreeMap<String, u64>,
-    /// Whether some fingerprints are only in the store. A batch reads back those that its events name.
+    /// Whether some entries of `answered` were moved to a separate table. Each transaction loads
+    /// the entries that it needs.
     #[serde(skip_serializing_if = "is_default")]
     pub has_stored_answers: bool,
-    /// The client's messages that do not steer the task, because they were taken as answers or have become a turn.
+    /// The client's messages that must not be delivered as steering messages, because they were
+    /// used as answers or have become a new turn of the conversation.
     #[serde(skip_serializing_if = "is_default")]
     pub answering_messages: Vec<MessageId>,
-    /// How often the task has asked.
+    /// How many times the task has asked questions.
     pub count: u32,
     /// Whether the task or a descendant has ever asked a question that only the owner may answer.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) has_asked_owner: bool,
-    /// The attempt that asked last.
+    /// The attempt that most recently asked a question.
     pub(crate) asked_in: u32,
-    /// Descendants with open questions.
+    /// The descendants that have open questions.
     pub(crate) asking: BTreeSet<TaskId>,
-    /// The open children that it is parked for.
+    /// The open children that the parked task is waiting for.
     pub(crate) children: Vec<TaskId>,
     pub(crate) sleeps_until: Option<Timestamp>,
-    /// The names of the events that it is parked for.
+    /// The names of the events that the parked task is waiting for.
     #[serde(skip_serializing_if = "is_default")]
     pub events: BTreeSet<String>,
     /// Set while the task is parked until any one of its waits has ended.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) first: Option<FirstWake>,
-    /// Whether the task is parked, held or limited, so that nobody may work on it.
+    /// Whether no worker may run the task now, because it is parked, or waits for an earlier task
+    /// or for a rule.
     pub is_withheld: bool,
-    /// The rule that has limited the task since its last claim.
+    /// The rule that has delayed the task since its last claim.
     #[serde(skip_serializing_if = "is_default")]
     pub rule: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub budget: BudgetWaits,
-    /// Whether its budget has got room during the current attempt, which may be about to park for that.
+    /// Whether the budget was raised during the current attempt. The worker may not know this yet,
+    /// and may be about to park the task to wait for the budget.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_resumed: bool,
-    /// Whether a steering message came during the current attempt, whose worker may park the task before it has read that.
+    /// Whether a steering message arrived during the current attempt. The worker may park the task
+    /// before it has read the message.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_steered: bool,
-    /// Since when the task's deadline stands still. The store's query for stalled tasks looks for this name.
+    /// When the task's deadline was paused, if it is paused now.
     #[serde(skip_serializing_if = "is_default")]
     pub paused_at: Option<Timestamp>,
-    /// How far the task's deadline has moved: by standing still before, or for a sleep.
+    /// How far the deadline has been postponed, by earlier pauses and for sleeps.
     pub paused_ms: i64,
-    /// Whether the failure of an ancestor has cancelled the task. The store's query for an event's recipients looks for this name.
+    /// Whether the task was cancelled because an ancestor failed.
     #[serde(skip_serializing_if = "is_default")]
     pub is_orphaned: bool,
-    /// How many parts the server has written for its stream.
+    /// How many entries, such as questions and answers, the server has added to the task's stream.
     pub parts: u32,
 }
 
@@ -121,15 +134,16 @@ impl Waits {
         self.open.iter().map(|open| &open.question)
     }
 
-    /// The open questions that a client's message can answer, oldest first.
+    /// Iterates over the open questions that a client's text message can answer, oldest first.
     pub fn text_questions(&self) -> impl Iterator<Item = &Question> {
-        let timely = self.open.iter().filter(|open| open.expired_at.is_none());
-        timely
+        let unexpired = self.open.iter().filter(|open| open.expired_at.is_none());
+        unexpired
             .map(|open| &open.question)
             .filter(|question| question.kind == QuestionKind::Input)
     }
 
-    /// The ids of the open questions that have expired, with the times at which they did.
+    /// Iterates over the ids and expiry times of the questions that have expired but are still
+    /// listed as open.
     pub(crate) fn expired_questions(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         self.open
             .iter()
@@ -144,7 +158,7 @@ impl Waits {
         self.questions().find(|question| question.id == id)
     }
 
-    /// When the first of its own open questions expires.
+    /// Returns the earliest expiry time of the task's own open questions.
     pub(crate) fn expires_at(&self) -> Option<Timestamp> {
         self.open.iter().filter_map(|open| open.expires_at).min()
     }
@@ -161,37 +175,42 @@ impl Waits {
         self.question(id).is_some() || self.answered.contains_key(id)
     }
 
-    /// Whether a question that the task has asked is answered.
+    /// Returns whether a question has been answered. The task must have asked the question.
     #[must_use]
     pub fn is_answered(&self, id: &str) -> bool {
         self.answered.contains_key(id) || self.has_stored_answers && self.question(id).is_none()
     }
 
-    /// Whether the task waits for the owner's answer, or acts on one.
+    /// Returns whether the task is waiting for an answer that only the owner may give, or has ever
+    /// asked for one.
     #[must_use]
     pub fn involves_owner(&self) -> bool {
-        // Earlier releases did not note that a task has asked.
+        // Earlier releases did not set `has_asked_owner`, so check the open questions too.
         self.has_asked_owner
             || self
                 .questions()
                 .any(|question| !question.admits(Respondent::Client))
     }
 
-    /// Whether the task has open questions of its own.
+    /// Returns whether the task has open questions of its own, as opposed to forwarded ones.
     #[must_use]
     pub fn is_asking(&self) -> bool {
         self.expires_at().is_some()
     }
 
-    /// The rule that holds the task.
+    /// Returns the name of the rule that is keeping the task from starting.
     #[must_use]
     pub fn holding_rule(&self) -> Option<&str> {
-        self.rule.as_deref().filter(|_| self.is_withheld)
+        if self.is_withheld {
+            self.rule.as_deref()
+        } else {
+            None
+        }
     }
 
     #[must_use]
     pub fn waiting_for(&self) -> Vec<WaitingFor> {
-        let all = [
+        let reasons = [
             (!self.open.is_empty()).then_some(WaitingFor::Input),
             (!self.children.is_empty()).then_some(WaitingFor::Tasks),
             (!self.events.is_empty()).then_some(WaitingFor::Event),
@@ -199,10 +218,11 @@ impl Waits {
             self.holding_rule().map(|_| WaitingFor::Rule),
             (!self.budget.stopped.is_empty()).then_some(WaitingFor::Budget),
         ];
-        all.into_iter().flatten().collect()
+        reasons.into_iter().flatten().collect()
     }
 
-    /// [`Self::waiting_for`] as operators see it, who are also shown a held turn.
+    /// Returns [`Self::waiting_for`] as text for operators. A task that waits for an earlier turn
+    /// of its conversation gets the reason `turn`.
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
         let reasons: Vec<String> = self
@@ -217,25 +237,26 @@ impl Waits {
         }
     }
 
-    /// Refuses an id that was used before. An open question may be repeated, as by an attempt that replays.
+    /// Rejects a question whose id was used before. An identical open question may be repeated,
+    /// because a replayed handler asks it again.
     pub(crate) fn check_ids(&self, questions: &[Question]) -> Result<(), Refusal> {
         let is_used = |new: &Question| {
             self.answered.contains_key(&new.id)
                 || self.question(&new.id).is_some_and(|open| open != new)
         };
-        let Some(place) = questions.iter().position(is_used) else {
+        let Some(index) = questions.iter().position(is_used) else {
             return Ok(());
         };
 
         Err(invalid_item(
             "questions",
-            place,
+            index,
             "id",
             "is in use by another question. A question's id must be unique within the task",
         ))
     }
 
-    /// The `questions` that were not asked yet.
+    /// Returns those of `questions` that the task has not asked yet.
     #[must_use]
     pub fn unasked(&self, questions: &[Question]) -> Vec<Question> {
         questions
@@ -245,12 +266,13 @@ impl Waits {
             .collect()
     }
 
-    /// Checks that more questions fit, whether they are the task's own or a descendant's.
-    pub fn check_room(&self, more: &[Question], limits: &Limits) -> Result<(), Refusal> {
-        if self.open.len() + more.len() > limits.questions_per_task_max() {
+    /// Checks that adding these questions stays within the limits on the number and size of open
+    /// questions.
+    pub fn check_room(&self, new_questions: &[Question], limits: &Limits) -> Result<(), Refusal> {
+        if self.open.len() + new_questions.len() > limits.questions_per_task_max() {
             return Err(limit!(limits, waits_per_task_max).refusal(ErrorCode::LimitReached));
         }
-        let open: Vec<&Question> = self.questions().chain(more).collect();
+        let open: Vec<&Question> = self.questions().chain(new_questions).collect();
         check_document(
             &Json::of(&open),
             "questions",
@@ -258,20 +280,21 @@ impl Waits {
         )
     }
 
-    /// Checks all answers of a request, before any is taken. The first answer to a question wins.
+    /// Validates all answers of a request before any of them is applied. A question keeps its first
+    /// answer, but repeating that answer is not an error.
     pub(crate) fn check_answers(
         &self,
         answers: &[Answer],
-        by: Respondent,
+        respondent: Respondent,
         status: TaskStatus,
     ) -> Result<(), Refusal> {
-        for (place, answer) in answers.iter().enumerate() {
-            let invalid = |field, message| Err(invalid_item("answers", place, field, message));
+        for (index, answer) in answers.iter().enumerate() {
+            let invalid = |field, message| Err(invalid_item("answers", index, field, message));
             match (
                 self.question(&answer.question),
                 self.answered.get(&answer.question),
             ) {
-                (_, Some(first)) if *first == answer.fingerprint() => {}
+                (_, Some(first_fingerprint)) if *first_fingerprint == answer.fingerprint() => {}
                 (_, Some(_)) => {
                     return Err(
                         Refusal::new(ErrorCode::AlreadyAnswered).with("question", &answer.question)
@@ -290,7 +313,7 @@ impl Waits {
                         "the question has expired",
                     ));
                 }
-                (Some(question), _) if !question.admits(by) => {
+                (Some(question), _) if !question.admits(respondent) => {
                     return Err(Refusal::saying(
                         ErrorCode::Forbidden,
                         "this credential cannot answer a question that was asked with `to: \"owner\"`. Only \

@@ -1,4 +1,5 @@
-//! The request with which a worker creates many children at once, and what it learns of each.
+//! The request with which a worker creates many child tasks at once, and the results that the
+//! worker gets for them.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,8 @@ use crate::tasks::record::{Task, TaskRequest, TaskStatus};
 
 const CHILDREN_MAX: usize = 100;
 
-/// A child's larger result is left out of its [`ChildOutcome`], since a page may hold a thousand.
+/// A larger output is left out of a [`ChildOutcome`], because one response may contain a thousand
+/// outcomes.
 pub const CHILD_OUTPUT_BYTES_MAX: usize = 8 * 1024;
 
 /// The status and result of a child task.
@@ -40,7 +42,11 @@ impl ChildOutcome {
             id: child.id,
             capability: child.capability.clone(),
             status: child.status,
-            output: child.output.clone().filter(|_| !output_omitted),
+            output: if output_omitted {
+                None
+            } else {
+                child.output.clone()
+            },
             output_omitted,
             error: child.error.clone(),
             completed_at: child.ended_at,

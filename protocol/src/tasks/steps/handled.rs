@@ -1,23 +1,24 @@
-//! Finds the failed children that a handler has acted on. A retry must replay those failures
-//! instead of running the child again.
+//! Finds the failures of child tasks that a handler caught and then acted on. A retry must replay
+//! those failures instead of running the children again, or the later steps would no longer match.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
 use crate::step_records::record::{StepKind, StepRecord, StepStatus};
 
-/// The key of the `map` that a call belongs to. Every library writes the call's key as
-/// `<map's key>/call:<index>#1`.
+/// If this call was made by the libraries' `map` helper, which starts one child per item, returns
+/// the key of that map. Every library writes such a call's key as `<map's key>/call:<index>#1`.
 fn map_of(record: &StepRecord) -> Option<&str> {
-    let (outer, index) = record.key.rsplit_once("/call:")?;
-    let is_item = index.strip_suffix("#1")?.parse::<u32>().is_ok() && outer.contains("/map:");
-    is_item.then_some(outer)
+    let (map_key, index) = record.key.rsplit_once("/call:")?;
+    let is_item = index.strip_suffix("#1")?.parse::<u32>().is_ok() && map_key.contains("/map:");
+    is_item.then_some(map_key)
 }
 
-/// The numbers of the caught calls after whose end another operation began in the same scope.
+/// Returns the record numbers of the calls whose error was caught, and after which another
+/// operation began in the same enclosing step.
 ///
-/// The later children of the same `map` do not count, because the map starts them whatever the
-/// earlier ones return.
+/// Later calls of the same `map` do not count, because the map starts them whatever the earlier
+/// calls return.
 pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
     let mut newest_first: Vec<_> = records
         .iter()
@@ -25,24 +26,24 @@ pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
         .collect();
     newest_first.sort_by_key(|record| Reverse(record.began));
 
-    // Two operations of each scope are enough: its newest, and the newest that is not in the same
-    // map as that one.
-    let mut newest: HashMap<Option<u32>, Vec<&StepRecord>> = HashMap::new();
+    // Two operations per enclosing step are enough: the newest, and the newest that is not in the
+    // same map as the first.
+    let mut newest_by_parent: HashMap<Option<u32>, Vec<&StepRecord>> = HashMap::new();
     for record in newest_first {
-        let found = newest.entry(record.parent).or_default();
+        let found = newest_by_parent.entry(record.parent).or_default();
         if found.len() < 2 && found.iter().all(|other| !are_peers(other, record)) {
             found.push(record);
         }
     }
 
     let is_handled = |call: &&StepRecord| {
-        let mut others = newest
+        let mut others = newest_by_parent
             .get(&call.parent)
             .into_iter()
             .flatten()
             .filter(|other| !are_peers(other, call));
         call.order
-            .is_some_and(|ended| others.any(|other| other.began >= ended))
+            .is_some_and(|end_order| others.any(|other| other.began >= end_order))
     };
 
     let is_caught =

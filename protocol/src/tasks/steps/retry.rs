@@ -1,4 +1,5 @@
-//! Decides which records of a failed or cancelled task its retry takes over.
+//! Decides which step records a retry inherits from the failed or cancelled task that it continues.
+//! An inherited record is replayed, and any other step runs again.
 
 #[cfg(test)]
 mod tests;
@@ -24,14 +25,17 @@ pub struct RetryRequest {
     pub from: Option<Json>,
 }
 
-/// The records that a new task copies.
+/// Describes the step records that a retry copies from the earlier task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inheritance {
+    /// The task whose records are copied.
     pub from: TaskId,
-    /// How many it copies.
+    /// The number of records that are copied.
     pub count: usize,
+    /// The numbers of the records that are not copied.
     pub dropped: Vec<u32>,
-    /// These are copied without their outcome, so that they keep their idempotency keys and their children.
+    /// The numbers of the records that are copied without their results. They run again, but keep
+    /// their idempotency keys and their child tasks.
     pub reopened: Vec<u32>,
 }
 
@@ -39,6 +43,7 @@ fn refused(message: String) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, "from", message)
 }
 
+/// Returns whether `from` asks to run all steps again.
 fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal> {
     if !from.parse::<String>().is_ok_and(|name| name == START) {
         return Ok(from.parse::<u32>().is_ok_and(|number| number == 0));
@@ -54,16 +59,17 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
     )))
 }
 
+/// Finds the step that `from` identifies by name or number.
 fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Refusal> {
     let name = from.parse::<String>().ok();
     let number = from.parse::<u32>().ok();
-    let is_meant =
+    let is_match =
         |record: &&StepRecord| Some(&record.name) == name.as_ref() || Some(record.number) == number;
-    let mut meant = records
+    let mut matches = records
         .iter()
         .filter(|record| record.kind != StepKind::Handler)
-        .filter(is_meant);
-    match (meant.next(), meant.next()) {
+        .filter(is_match);
+    match (matches.next(), matches.next()) {
         (Some(only), None) => Ok(only),
         (Some(first), Some(second)) => Err(refused(format!(
             "several steps have this name. Use a step number instead, such as {} or {}",
@@ -75,7 +81,8 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
     }
 }
 
-/// Continuing at the failed step would take for granted what the cleanup may have undone.
+/// Rejects continuing at the failed step if another step ran after the failure. That step may have
+/// undone the work that the retry would rely on.
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else {
         return Ok(());
@@ -87,18 +94,22 @@ fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     )))
 }
 
+/// What a retry does with one record of the earlier task.
 #[derive(PartialEq, Eq)]
 enum Fate {
+    /// The record is copied, so the operation is replayed.
     Kept,
+    /// The record is copied without its result, so the operation runs again with the same idempotency key.
     Reopened,
+    /// The record is not copied, so the operation runs again as a new one.
     Dropped,
 }
 
-/// What becomes of a record that `from` does not concern.
-fn usual_fate(record: &StepRecord, task: TaskStatus) -> Fate {
+/// Decides about a record that the caller's choice of a retry point does not affect.
+fn usual_fate(record: &StepRecord, task_status: TaskStatus) -> Fate {
     match (record.kind, record.status) {
         (StepKind::Handler, _) => Fate::Dropped,
-        (StepKind::Approval, _) if task == TaskStatus::Cancelled => Fate::Dropped,
+        (StepKind::Approval, _) if task_status == TaskStatus::Cancelled => Fate::Dropped,
         (_, StepStatus::Completed | StepStatus::Withdrawn)
         | (StepKind::Sleep, StepStatus::Waiting) => Fate::Kept,
         (StepKind::Question | StepKind::Approval, _) => Fate::Dropped,
@@ -108,101 +119,114 @@ fn usual_fate(record: &StepRecord, task: TaskStatus) -> Fate {
     }
 }
 
-/// What becomes of a record because the caller starts at `first`, if anything.
+/// Decides about a record that is affected because the retry starts at the step `first`. Returns
+/// `None` for an unaffected record.
 fn chosen_fate(record: &StepRecord, first: &StepRecord, ancestors: &HashSet<u32>) -> Option<Fate> {
     if ancestors.contains(&record.number) {
         return Some(Fate::Reopened);
     }
 
     let is_later = record.cleanup || first.order.is_some_and(|order| record.began >= order);
-    // A step without a result may have had its effect all the same, and so keeps its idempotency
-    // key.
-    let is_repeated = record.status == StepStatus::Completed || record.kind != StepKind::Step;
-    (record.number == first.number || is_later).then_some(if is_repeated {
-        Fate::Dropped
+    // A step without a result may still have had its side effect, so it keeps its idempotency key.
+    let needs_new_key = record.status == StepStatus::Completed || record.kind != StepKind::Step;
+    if record.number != first.number && !is_later {
+        None
+    } else if needs_new_key {
+        Some(Fate::Dropped)
     } else {
-        Fate::Reopened
-    })
+        Some(Fate::Reopened)
+    }
 }
 
+/// Returns the numbers of the records that enclose `inner`.
 fn ancestors_of(records: &[StepRecord], inner: &StepRecord) -> HashSet<u32> {
     let parent_of = |number: &u32| {
         records
             .binary_search_by_key(number, |record| record.number)
             .ok()
-            .and_then(|place| records[place].parent)
+            .and_then(|index| records[index].parent)
     };
     std::iter::successors(inner.parent, parent_of).collect()
 }
 
 impl RetryRequest {
-    /// `records` are those of the task, in the order of their numbers. `None` if the retry starts with none of them.
+    /// Decides which records the retry inherits. `records` must be sorted by number. Returns `None`
+    /// if the retry inherits no record.
     pub fn plan(
         &self,
         task: TaskId,
         status: TaskStatus,
         records: &[StepRecord],
     ) -> Result<Option<Inheritance>, Refusal> {
-        let first = match &self.from {
-            None => check_no_cleanup(records).map(|()| None)?,
+        let retry_point = match &self.from {
+            None => {
+                check_no_cleanup(records)?;
+                None
+            }
             Some(from) if means_beginning(records, from)? => return Ok(None),
             Some(from) => Some(find(records, from)?),
         };
-        let ancestors = first
-            .map(|first| ancestors_of(records, first))
+        let ancestors = retry_point
+            .map(|retry_point| ancestors_of(records, retry_point))
             .unwrap_or_default();
-        let handled = handled_calls(records);
+        let handled_failures = handled_calls(records);
         let mut dropped = Vec::new();
         let mut reopened = Vec::new();
 
-        // What these contain stays as it is. By number: whether a replay can no longer enter the
-        // record.
-        let mut kept: HashMap<u32, bool> = HashMap::new();
+        // The records that are copied unchanged, by number. The value says whether the record or an
+        // enclosing one has completed, in which case a replay never runs the code inside it.
+        let mut unchanged: HashMap<u32, bool> = HashMap::new();
 
-        // The reopened races, and the unfinished operations inside them.
-        let mut undecided: HashSet<u32> = HashSet::new();
+        // The races (waits for the first of several branches) that run again, and the unfinished
+        // operations inside them.
+        let mut in_reopened_race: HashSet<u32> = HashSet::new();
         for record in records {
-            let is_final = record.parent.and_then(|parent| kept.get(&parent).copied());
+            // This is `None` unless the record's parent is copied unchanged.
+            let is_parent_closed = record
+                .parent
+                .and_then(|parent| unchanged.get(&parent).copied());
             let fate = match record.parent {
                 Some(parent) if dropped.binary_search(&parent).is_ok() => Fate::Dropped,
-                // The race runs again, so a child that had lost it continues instead of repeating
-                // its steps.
+                // The race runs again, so a child task that had lost the race is continued instead
+                // of repeating its steps.
                 Some(parent)
-                    if undecided.contains(&parent)
+                    if in_reopened_race.contains(&parent)
                         && record.kind == StepKind::Call
                         && record.status == StepStatus::Withdrawn =>
                 {
                     Fate::Reopened
                 }
-                // A step that was cancelled or has failed may run again. What it waited for has
-                // ended with the task.
-                _ if is_final == Some(false) && record.status == StepStatus::Waiting => {
+                // The enclosing step was cancelled or failed, and may run again. Whatever this
+                // record was waiting for has ended with the task.
+                _ if is_parent_closed == Some(false) && record.status == StepStatus::Waiting => {
                     usual_fate(record, status)
                 }
-                _ if is_final.is_some() => Fate::Kept,
-                _ => first
-                    .and_then(|first| chosen_fate(record, first, &ancestors))
-                    .or_else(|| handled.contains(&record.number).then_some(Fate::Kept))
+                _ if is_parent_closed.is_some() => Fate::Kept,
+                _ => retry_point
+                    .and_then(|retry_point| chosen_fate(record, retry_point, &ancestors))
+                    .or_else(|| {
+                        handled_failures
+                            .contains(&record.number)
+                            .then_some(Fate::Kept)
+                    })
                     .unwrap_or_else(|| usual_fate(record, status)),
             };
 
             let is_in_race = record.kind == StepKind::Race
                 || record
                     .parent
-                    .is_some_and(|parent| undecided.contains(&parent));
-            if is_in_race
-                && (fate == Fate::Reopened
-                    || record.kind != StepKind::Race && record.status == StepStatus::Withdrawn)
-            {
-                undecided.insert(record.number);
+                    .is_some_and(|parent| in_reopened_race.contains(&parent));
+            let is_withdrawn_branch =
+                record.kind != StepKind::Race && record.status == StepStatus::Withdrawn;
+            if is_in_race && (fate == Fate::Reopened || is_withdrawn_branch) {
+                in_reopened_race.insert(record.number);
             }
 
             match fate {
                 Fate::Kept => {
-                    _ = kept.insert(
-                        record.number,
-                        is_final == Some(true) || record.status == StepStatus::Completed,
-                    )
+                    let is_closed =
+                        is_parent_closed == Some(true) || record.status == StepStatus::Completed;
+                    unchanged.insert(record.number, is_closed);
                 }
                 Fate::Reopened => reopened.push(record.number),
                 Fate::Dropped => dropped.push(record.number),

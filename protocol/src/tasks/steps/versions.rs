@@ -1,4 +1,5 @@
-//! Which workers may continue a task that has records.
+//! Decides which workers may continue a task that has step records. A worker must support the
+//! version of the handler that wrote the records.
 
 use serde::Deserialize;
 
@@ -37,8 +38,9 @@ impl RecordReader {
     }
 
     #[must_use]
-    pub fn may_continue(&self, task: Recorded) -> bool {
-        task.version
-            .is_none_or(|wanted| self.versions().any(|version| version == wanted))
+    pub fn may_continue(&self, requirements: Recorded) -> bool {
+        requirements
+            .version
+            .is_none_or(|required| self.versions().any(|version| version == required))
     }
 }

@@ -46,7 +46,8 @@ pub struct StepDetail {
     pub logs: Vec<LogLine>,
 }
 
-/// How and when the wait of a record has ended, which its worker may not have written yet.
+/// The outcome and end time of the child task or question that a step record is waiting for. The
+/// worker may not have written them to the record yet.
 #[derive(Clone, Copy, Debug)]
 pub struct EndedWait {
     pub status: TaskStatus,
@@ -57,11 +58,11 @@ impl StepView {
     #[must_use]
     pub fn of(
         record: StepRecord,
-        ended: Option<EndedWait>,
+        ended_wait: Option<EndedWait>,
         task_ended_at: Option<Timestamp>,
         now: Timestamp,
     ) -> Self {
-        let status = match ended {
+        let status = match ended_wait {
             _ if !record.status.is_open() => record.status,
             Some(EndedWait {
                 status: TaskStatus::Completed,
@@ -76,9 +77,9 @@ impl StepView {
         };
 
         let started_at = Timestamp::from_unix_ms(record.started_ms);
-        let own_end = record.ended_ms.map(Timestamp::from_unix_ms);
-        let ended_at = own_end
-            .or(ended.and_then(|ended| ended.at))
+        let recorded_end = record.ended_ms.map(Timestamp::from_unix_ms);
+        let ended_at = recorded_end
+            .or(ended_wait.and_then(|ended_wait| ended_wait.at))
             .or(task_ended_at)
             .unwrap_or(now);
 

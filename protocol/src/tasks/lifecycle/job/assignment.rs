@@ -1,4 +1,4 @@
-//! What a worker is sent with a claim.
+//! The payload that a worker receives when it claims a task.
 
 use serde::Serialize;
 
@@ -8,7 +8,7 @@ use crate::step_records::record::RecordPage;
 use crate::tasks::record::TaskView;
 use crate::tasks::record::progress::Checkpoint;
 
-/// A claim. The caller must be the worker gets it.
+/// A claim, as the worker receives it.
 #[derive(Serialize, utoipa::ToSchema)]
 pub struct Assignment<'a> {
     /// The task, including its input.
@@ -43,14 +43,18 @@ pub struct Assignment<'a> {
 }
 
 impl Job {
-    /// The payload for the worker that claimed the task.
+    /// Builds the payload for the worker that claimed the task.
     #[must_use]
     pub fn assignment(&self) -> Option<Assignment<'_>> {
         Some(Assignment {
             task: self.task()?.view(),
             attempt: self.work.attempt,
             lease_expires_at: self.work.lease_expires_at(),
-            last_seq: self.last_seq.filter(|_| self.work.attempt > 1).unwrap_or(0),
+            last_seq: if self.work.attempt > 1 {
+                self.last_seq.unwrap_or(0)
+            } else {
+                0
+            },
             checkpoint: self.checkpoint.as_ref(),
             records: None,
             moved: self.has_changed_worker,

@@ -1,4 +1,5 @@
-//! A job's place in its lane, or in a wait lane.
+//! A job's position in its lane, which is the queue for tasks that need the same capability. A task
+//! that a rule does not allow to start yet moves to a separate queue, called a wait lane.
 
 use super::{Job, Placement};
 use crate::base::idempotency::id_of;
@@ -14,8 +15,8 @@ impl Job {
         matches!(self.work.phase, Phase::Limited(_))
     }
 
-    /// Whether it has moved to or from a wait lane and nothing else, so that nobody is sent its
-    /// task.
+    /// Returns whether the job's only change was to enter or leave a wait lane, so that the task
+    /// does not need to be sent to anyone.
     #[must_use]
     pub fn has_only_changed_lanes(&self) -> bool {
         let is_move = |effect: &Effect| matches!(effect, Effect::Limited(_) | Effect::Admitted);
@@ -26,7 +27,7 @@ impl Job {
         matches!(self.work.phase, Phase::Queued | Phase::Limited(_))
     }
 
-    /// The lane of its entry: its wait lane while it is limited.
+    /// Returns the lane in which the job is stored, which is its wait lane while a rule blocks it.
     #[must_use]
     pub const fn entry_lane(&self) -> Lane {
         if let Phase::Limited(lane) = self.work.phase {
@@ -36,7 +37,7 @@ impl Job {
         }
     }
 
-    /// Whether the job's entry in the queue no longer matches the job's state.
+    /// Returns whether the job's row in the queue table no longer matches the job's state.
     #[must_use]
     pub fn is_entry_stale(&self) -> bool {
         match &self.placement {
@@ -48,24 +49,25 @@ impl Job {
         }
     }
 
-    /// The position that the job keeps in its lane, if it waits for a worker or a rule.
+    /// Returns the job's existing position in its lane, if it is waiting for a worker or a rule.
     #[must_use]
     pub fn position(&self) -> Option<i64> {
         let position = match &self.placement {
             Placement::Direct => None,
             Placement::Absent { position, .. } => *position,
-            Placement::Stored(entry) => entry.position.filter(|_| entry.lane == self.entry_lane()),
+            Placement::Stored(entry) if entry.lane == self.entry_lane() => entry.position,
+            Placement::Stored(_) => None,
         };
-        position.filter(|_| self.is_in_line())
+        if self.is_in_line() { position } else { None }
     }
 
-    /// Whether the job has begun to wait for a worker or a rule, and has no position yet.
+    /// Returns whether the job has begun to wait for a worker or a rule, and has no position yet.
     #[must_use]
     pub fn needs_position(&self) -> bool {
         self.is_in_line() && !self.is_direct() && self.position().is_none()
     }
 
-    /// Gives up a stored position in its lane for one at the front.
+    /// Discards the job's stored position, so that it gets a new position at the front of its lane.
     pub(crate) fn move_to_front(&mut self) {
         if let Placement::Stored(entry) = &mut self.placement
             && self.work.phase == Phase::Queued
@@ -75,28 +77,30 @@ impl Job {
         }
     }
 
-    /// The job's unit of fairness: within a lane, parties alternate.
+    /// Returns the key of the group that the job belongs to for fair queueing. Within a lane, the
+    /// jobs of different groups are interleaved.
     #[must_use]
     pub fn party(&self) -> [u8; 16] {
-        let queued = self.task().zip(self.record());
+        let queued_task = self.task().zip(self.record());
         let fair_tag = self.work.fair_tag.as_deref();
-        let party = queued.map_or(self.lane, |(task, record)| {
+        let group = queued_task.map_or(self.lane, |(task, record)| {
             position::party_of(task, record.terms.audience, fair_tag)
         });
         if self.is_limited() {
-            id_of(&[&self.entry_lane(), &party])
+            id_of(&[&self.entry_lane(), &group])
         } else {
-            party
+            group
         }
     }
 
-    /// The cleanup that begins when this one has ended.
+    /// Returns the cleanup task that starts when this cleanup task has ended.
     #[must_use]
     pub fn next_cleanup(&self) -> Option<TaskId> {
         self.task()?.cleanup()?.next
     }
 
-    /// Its ancestors, its open children and the next cleanup.
+    /// Iterates over the tasks that this job may send signals to: its ancestors, its open children
+    /// and the next cleanup task.
     pub fn relatives(&self) -> impl Iterator<Item = TaskId> {
         self.record()
             .into_iter()

@@ -1,4 +1,5 @@
-//! Remembers on which named worker a job ran, and decides how long the job waits for that worker.
+//! Supports sticky workers. Remembers which named worker process last ran a job (a queued task),
+//! and decides how long the job waits for that process before any other may claim it.
 
 use super::{Job, Subject};
 use crate::base::ids::AgentId;
@@ -23,15 +24,15 @@ pub(super) fn note_effects(record: &mut QueueRecord, effects: &[Effect]) {
         .iter()
         .any(|effect| matches!(effect, Effect::Requeued(_, Reason::Released, ..)))
     {
-        // The server took the claim back, so the worker may never have learned that the task had
-        // moved to it.
+        // The server withdrew the claim, so the worker may never have received the task. The next
+        // worker must be told that the task has moved.
         record.named_worker = None;
     }
 }
 
 impl Job {
-    /// Compares the worker of a claim that has just begun with `previous`. An unknown earlier
-    /// worker counts as another one.
+    /// Records whether a new claim's worker differs from the `previous` worker. If the task has run
+    /// before on an unknown worker, that counts as a different worker.
     pub(crate) fn note_move(&mut self, agent: AgentId, name: &str, previous: Option<&LastWorker>) {
         let has_run = !self.work.is_first_attempt()
             || self
@@ -41,7 +42,7 @@ impl Job {
             previous.map_or(has_run, |previous| !previous.is(agent, Some(name)));
     }
 
-    /// Stores the worker of a claim that has just begun.
+    /// Stores the worker of a new claim.
     pub(crate) fn note_worker(&mut self, agent: AgentId, name: &str, sticky_ms: Option<i64>) {
         let Subject::Task(task) = &mut self.subject else {
             return;
@@ -59,12 +60,12 @@ impl Job {
         }));
     }
 
-    /// Until when this queued job may wait for `worker`.
+    /// Returns the time until which this queued job is reserved for `worker`.
     #[must_use]
     pub fn sticky_until(&self, worker: &LastWorker) -> Option<Timestamp> {
-        // Before its first attempt, a task's deadline has stood still only for as long as the task
-        // was held.
-        let held_ms = if self.work.attempt == 0 {
+        // Before the first attempt, the deadline was paused only while the task waited for earlier
+        // tasks. So `paused_ms` is the length of that wait.
+        let blocked_ms = if self.work.attempt == 0 {
             self.work.waits.paused_ms
         } else {
             0
@@ -72,7 +73,7 @@ impl Job {
         let queued_at = self
             .record()?
             .available_at
-            .max(self.task()?.created_at.plus_ms(held_ms));
+            .max(self.task()?.created_at.plus_ms(blocked_ms));
         Some(queued_at.plus_ms(worker.sticky_ms?))
     }
 }

@@ -1,136 +1,127 @@
-//! The transitions of a budget that waits or asks. The tasks of a tree's budget sleep until their
-//! root wakes them. Those of a rule's are held, and the batch that takes the yes raises the
-//! allowance.
+//! Handles a spent budget that makes tasks wait, or that asks for more. There are two kinds.
+//!
+//! * A task's budget covers that task and its descendants. When it is spent, those tasks park, and
+//!   the task that has the budget wakes them once the budget is raised.
+//! * A rule's budget covers all tasks that match the rule. Those tasks wait until one of them gets
+//!   approval, and the transaction that stores the approval raises the rule's limit.
 
 use std::slice;
 
-use super::Step;
+use super::{budget_grants, ending, parking, questions};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::{DAY_MS, Timestamp};
-use crate::tasks::lifecycle::event::{Effect, Reason};
-use crate::tasks::lifecycle::state::Phase;
-use crate::tasks::record::Ending;
+use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::lifecycle::state::{Phase, Work};
 use crate::tasks::record::amounts::Amounts;
-use crate::tasks::record::budget::{RuleQuestion, declined};
+use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::questions::{Answer, AnsweredBy, Question};
 
-const QUESTION_MS: i64 = 7 * DAY_MS;
-/// A root does not wake more tasks than this.
-const STOPPED_MAX: usize = 2_000;
+const QUESTION_EXPIRY_MS: i64 = 7 * DAY_MS;
+/// A budget remembers, and later wakes, at most this many stopped tasks.
+const STOPPED_TASKS_MAX: usize = 2_000;
 
-impl Step<'_> {
-    pub(super) fn note_stopped(&mut self, task: TaskId, grants: u32, question: Option<&Question>) {
-        let budget = &mut self.work.waits.budget;
-        if grants < budget.grants {
-            return self.effects.push(Effect::Resumed(vec![task]));
-        }
-
-        if budget.stopped.len() < STOPPED_MAX && !budget.stopped.contains(&task) {
-            budget.stopped.push(task);
-        }
-
-        if let Some(question) = question.filter(|_| budget.question.is_none()) {
-            let expires_at = self.now.plus_ms(QUESTION_MS);
-            budget.question = Some((question.id.clone(), expires_at));
-            self.ask(slice::from_ref(question), expires_at);
-        }
+/// Records that a task has stopped because this task's budget is spent, and asks for more budget if
+/// `question` is given. `grants_seen` is how often the budget had been raised when the task stopped.
+pub(super) fn on_task_stopped(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    task_id: TaskId,
+    grants_seen: u32,
+    question: Option<&Question>,
+) {
+    let budget = &mut state.waits.budget;
+    let was_raised_since = grants_seen < budget.grants;
+    if was_raised_since {
+        effects.push(Effect::Resumed(vec![task_id]));
+        return;
     }
 
-    pub(super) fn change_budget(&mut self, totals: &Amounts) {
-        let budget = &mut self.work.waits.budget;
-        budget.grants += 1;
-        budget.changed = Some((totals.clone(), budget.grants));
-        if let Some((question, _)) = budget.question.take() {
-            self.withdraw(question, "the budget was changed");
-        }
-        self.resume_stopped();
+    if budget.stopped.len() < STOPPED_TASKS_MAX && !budget.stopped.contains(&task_id) {
+        budget.stopped.push(task_id);
     }
 
-    pub(super) fn ask_for_rule(&mut self, question: &Question, until: Timestamp) {
-        if !self.work.waits.has_asked(&question.id) {
-            self.withdraw_rule_question();
-            self.work.waits.budget.rule_question =
-                Some(RuleQuestion::Open(question.id.clone(), until));
-            self.ask(slice::from_ref(question), until);
-        }
+    if let Some(question) = question
+        && budget.question.is_none()
+    {
+        let expires_at = now.plus_ms(QUESTION_EXPIRY_MS);
+        budget.question = Some((question.id.clone(), expires_at));
+        questions::ask(state, effects, slice::from_ref(question), expires_at);
+    }
+}
+
+/// Sets new totals for the task's budget, and resumes the tasks that the budget has stopped.
+pub(super) fn change_totals(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    totals: &Amounts,
+) {
+    let budget = &mut state.waits.budget;
+    budget.grants += 1;
+    budget.changed = Some((totals.clone(), budget.grants));
+
+    if let Some((question_id, _)) = budget.question.take() {
+        questions::withdraw(state, effects, now, question_id, "the budget was changed");
+    }
+    budget_grants::resume_stopped_tasks(&mut state.waits.budget, effects);
+}
+
+/// Wakes a task because the budget that stopped it has been raised.
+pub(super) fn resume_task(state: &mut Work, effects: &mut Vec<Effect>) {
+    state.waits.is_resumed = state.phase == Phase::Claimed;
+    parking::wake(state, effects);
+}
+
+/// Asks whether to raise a rule's budget, replacing any earlier question about a rule's budget.
+pub(super) fn ask_to_raise_rule(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    question: &Question,
+    expires_at: Timestamp,
+) {
+    if state.waits.has_asked(&question.id) {
+        return;
     }
 
-    fn withdraw_rule_question(&mut self) {
-        if let Some(RuleQuestion::Open(question, _)) = self.work.waits.budget.rule_question.take() {
-            self.withdraw(question, "the rule's budget has changed");
-        }
+    withdraw_rule_question(state, effects, now);
+    state.waits.budget.rule_question = Some(RuleQuestion::Open(question.id.clone(), expires_at));
+    questions::ask(state, effects, slice::from_ref(question), expires_at);
+}
+
+fn withdraw_rule_question(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+    if let Some(RuleQuestion::Open(question_id, _)) = state.waits.budget.rule_question.take() {
+        questions::withdraw(
+            state,
+            effects,
+            now,
+            question_id,
+            "the rule's budget has changed",
+        );
+    }
+}
+
+/// Expires the questions about budgets. An expired question about a rule's budget is withdrawn. An
+/// expired question about the task's own budget counts as declined, which fails the task.
+pub(super) fn expire_questions(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+    if let Some(RuleQuestion::Open(_, expires_at)) = state.waits.budget.rule_question
+        && expires_at <= now
+    {
+        withdraw_rule_question(state, effects, now);
     }
 
-    /// Does nothing for the answer to another question.
-    pub(super) fn take_budget_answer(&mut self, answer: &Answer) {
-        let budget = &mut self.work.waits.budget;
-        let is_yes = answer
-            .value
-            .as_ref()
-            .is_some_and(|value| value.parse().is_ok_and(|is_yes: bool| is_yes));
-        if matches!(&budget.rule_question, Some(RuleQuestion::Open(id, _)) if *id == answer.question)
-        {
-            budget.rule_question = is_yes.then(|| RuleQuestion::Granted(answer.question.clone()));
-        } else if budget
-            .question
-            .take_if(|(id, _)| *id == answer.question)
-            .is_none()
-        {
-            return;
-        } else if is_yes {
-            budget.grants += 1;
-            self.resume_stopped();
-        }
-
-        if !is_yes {
-            self.work.waits.budget.declined_at = Some(self.now);
-        }
+    if let Some((question_id, expires_at)) = &state.waits.budget.question
+        && *expires_at <= now
+    {
+        let declined = Answer {
+            question: question_id.clone(),
+            value: Some(Json::of(&false)),
+            ..Answer::default()
+        };
+        questions::apply_answer(state, effects, now, &declined, AnsweredBy::Default);
     }
 
-    pub(super) fn fail_if_declined(&mut self) {
-        if self.work.waits.budget.declined_at.is_some() {
-            self.revoke(Reason::Cancelled);
-            self.end(Ending::failed(declined()), None);
-        }
-    }
-
-    pub(super) fn apply_budget_timeout(&mut self) {
-        if matches!(self.work.waits.budget.rule_question, Some(RuleQuestion::Open(_, at)) if at <= self.now)
-        {
-            self.withdraw_rule_question();
-        }
-
-        if let Some((question, _)) = self
-            .work
-            .waits
-            .budget
-            .question
-            .clone()
-            .filter(|(_, at)| *at <= self.now)
-        {
-            let no = Answer {
-                question,
-                value: Some(Json::of(&false)),
-                ..Answer::default()
-            };
-            self.take_answer(&no, AnsweredBy::Default);
-        }
-
-        self.fail_if_declined();
-    }
-
-    pub(super) fn resume_stopped(&mut self) {
-        let budget = &mut self.work.waits.budget;
-        budget.question = None;
-        if !budget.stopped.is_empty() {
-            self.effects
-                .push(Effect::Resumed(std::mem::take(&mut budget.stopped)));
-        }
-    }
-
-    pub(super) fn resume(&mut self) {
-        self.work.waits.is_resumed = self.work.phase == Phase::Claimed;
-        self.wake();
-    }
+    ending::fail_if_budget_declined(state, effects, now);
 }

@@ -1,106 +1,153 @@
-//! The transitions that end a job.
+//! Ends a job, and builds the error of a job that has run out of tries or time (a dead letter).
 
 use serde::Serialize;
 
-use super::Step;
+use super::{budget_grants, claims};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
+use crate::base::time::Timestamp;
 use crate::step_records::record::failed_step;
 use crate::tasks::lifecycle::event::{Effect, Reason};
-use crate::tasks::lifecycle::state::{FailedAttempt, Phase};
+use crate::tasks::lifecycle::state::{FailedAttempt, Phase, Work};
+use crate::tasks::record::budget::{RuleQuestion, declined};
+use crate::tasks::record::waits::Waits;
 use crate::tasks::record::{Ending, TaskStatus};
 
 /// The error of a job that ran out of tries or time.
 #[derive(Serialize)]
-struct DeadLetter<'a> {
+struct DeadLetterError<'a> {
     #[serde(rename = "type")]
-    kind: &'a str,
+    error_type: &'a str,
     message: String,
-    details: Details<'a>,
+    details: DeadLetterDetails<'a>,
 }
 
 #[derive(Serialize)]
-struct Details<'a> {
+struct DeadLetterDetails<'a> {
     tries: &'a [FailedAttempt],
     #[serde(skip_serializing_if = "Option::is_none")]
     last_error: Option<&'a Json>,
-    /// The step that the last try failed in.
+    /// The step in which the last attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     step: Option<String>,
-    /// The rule that held the task at its deadline.
+    /// The rule that was keeping the task from starting when its deadline passed.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<&'a str>,
 }
 
-impl Step<'_> {
-    pub(super) fn give_up(&mut self, kind: &str, why: &str, by: Option<AgentId>) {
-        let rule = self.work.waits.holding_rule();
-        let why = rule.map_or_else(
-            || why.to_owned(),
-            |rule| format!("{why} while the task was waiting for capacity under the rule '{rule}'"),
-        );
-        let message = match self.work.tries.last() {
-            Some(FailedAttempt {
-                attempt,
-                agent_id,
-                last_heard_at,
-                message,
-                ..
-            }) => {
-                format!(
-                    "{why}. In attempt {attempt}, agent {agent_id} (last seen at {last_heard_at}) {message}"
-                )
-            }
-            None => match &self.work.refusal {
-                Some(refusal) => {
-                    format!("{why}. Before that, the provider's output was rejected: {refusal}")
-                }
-                None if self.work.phase == Phase::Parked => {
-                    format!("{why} while the task was parked")
-                }
-                None if rule.is_some() => why,
-                None => format!("{why} while no worker was running the task"),
-            },
-        };
+/// Ends the job. The payment is settled immediately, unless the client has a review period.
+pub(super) fn end(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    outcome: Ending,
+    ended_by: Option<AgentId>,
+) {
+    let status = outcome.status;
+    state.input_needed = false;
+    clear_waits(&mut state.waits, effects);
+    effects.push(Effect::Ended(outcome, ended_by));
 
-        let last_error = self.work.last_error.as_ref();
-        let has_failed = self
-            .work
-            .tries
-            .last()
-            .is_some_and(|used| used.reason == Reason::Failed);
-        let step = last_error.filter(|_| has_failed).and_then(failed_step);
-        let details = Details {
-            tries: &self.work.tries,
+    let review_ms = state.policy.review_ms;
+    if status == TaskStatus::Completed && review_ms > 0 {
+        state.phase = Phase::InReview(now.plus_ms(review_ms));
+    } else {
+        settle(state, effects, status);
+    }
+}
+
+/// Enters the final phase, in which the worker is paid or the client is refunded.
+pub(super) fn settle(state: &mut Work, effects: &mut Vec<Effect>, status: TaskStatus) {
+    state.phase = Phase::Ended(status);
+    effects.push(Effect::Settle);
+}
+
+/// Fails the task if its request for more budget was declined.
+pub(super) fn fail_if_budget_declined(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+    if state.waits.budget.declined_at.is_some() {
+        claims::announce_revocation(state, effects, Reason::Cancelled);
+        end(state, effects, now, Ending::failed(declined()), None);
+    }
+}
+
+/// Fails a job that has run out of tries or time, with an error that lists its failed attempts.
+pub(super) fn end_as_dead_letter(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    error_type: &str,
+    cause: &str,
+    ended_by: Option<AgentId>,
+) {
+    let last_error = state.last_error.as_ref();
+    let step = match state.tries.last() {
+        Some(last_attempt) if last_attempt.reason == Reason::Failed => {
+            last_error.and_then(failed_step)
+        }
+        _ => None,
+    };
+    let error = Json::of(&DeadLetterError {
+        error_type,
+        message: dead_letter_message(state, cause),
+        details: DeadLetterDetails {
+            tries: &state.tries,
             last_error,
             step,
-            rule,
-        };
+            rule: state.waits.holding_rule(),
+        },
+    });
 
-        let error = Json::of(&DeadLetter {
-            kind,
-            message,
-            details,
-        });
-        self.end(Ending::failed(error), by);
-        self.effects.push(Effect::DeadLetter);
-    }
+    end(state, effects, now, Ending::failed(error), ended_by);
+    effects.push(Effect::DeadLetter);
+}
 
-    pub(super) fn end(&mut self, ending: Ending, by: Option<AgentId>) {
-        let status = ending.status;
-        let review_ms = self.work.policy.review_ms;
-        self.work.input_needed = false;
-        self.end_waits();
-        self.effects.push(Effect::Ended(ending, by));
-        if status == TaskStatus::Completed && review_ms > 0 {
-            self.work.phase = Phase::InReview(self.now.plus_ms(review_ms));
-        } else {
-            self.settle(status);
+/// Extends `cause` with what the job was doing when it failed.
+fn dead_letter_message(state: &Work, cause: &str) -> String {
+    let rule = state.waits.holding_rule();
+    let cause = match rule {
+        Some(rule) => {
+            format!("{cause} while the task was waiting for capacity under the rule '{rule}'")
         }
+        None => cause.to_owned(),
+    };
+
+    if let Some(last_attempt) = state.tries.last() {
+        let FailedAttempt {
+            attempt,
+            agent_id,
+            last_heard_at,
+            message,
+            ..
+        } = last_attempt;
+        format!(
+            "{cause}. In attempt {attempt}, agent {agent_id} (last seen at {last_heard_at}) {message}"
+        )
+    } else if let Some(rejection) = &state.refusal {
+        format!("{cause}. Before that, the provider's output was rejected: {rejection}")
+    } else if state.phase == Phase::Parked {
+        format!("{cause} while the task was parked")
+    } else if rule.is_some() {
+        cause
+    } else {
+        format!("{cause} while no worker was running the task")
+    }
+}
+
+/// Drops everything that an ending task was waiting for, and resumes the tasks that waited for its
+/// budget.
+fn clear_waits(waits: &mut Waits, effects: &mut Vec<Effect>) {
+    let has_budget_question = waits.budget.question.is_some()
+        || matches!(waits.budget.rule_question, Some(RuleQuestion::Open(..)));
+    budget_grants::resume_stopped_tasks(&mut waits.budget, effects);
+    if waits.is_asking() || has_budget_question {
+        effects.push(Effect::QuestionsWithdrawn);
     }
 
-    pub(super) fn settle(&mut self, status: TaskStatus) {
-        self.work.phase = Phase::Ended(status);
-        self.effects.push(Effect::Settle);
-    }
+    waits.budget.declined_at = None;
+    waits.open.clear();
+    waits.asking.clear();
+    waits.children.clear();
+    waits.events.clear();
+    waits.sleeps_until = None;
+    waits.first = None;
 }

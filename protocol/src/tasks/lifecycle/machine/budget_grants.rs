@@ -1,0 +1,46 @@
+//! Applies the answer to a request for more budget, and resumes the tasks that waited for it.
+
+use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::record::budget::{BudgetWaits, RuleQuestion};
+use crate::tasks::record::questions::Answer;
+
+/// Grants or declines more budget. Does nothing if the answer is not to a question about a budget.
+pub(super) fn apply_answer(
+    budget: &mut BudgetWaits,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    answer: &Answer,
+) {
+    let is_approved = answer
+        .value
+        .as_ref()
+        .is_some_and(|value| value.parse::<bool>().unwrap_or(false));
+    let is_about_rule_budget =
+        matches!(&budget.rule_question, Some(RuleQuestion::Open(id, _)) if *id == answer.question);
+    let is_about_own_budget = matches!(&budget.question, Some((id, _)) if *id == answer.question);
+
+    if is_about_rule_budget {
+        budget.rule_question = is_approved.then(|| RuleQuestion::Granted(answer.question.clone()));
+    } else if is_about_own_budget {
+        budget.question = None;
+        if is_approved {
+            budget.grants += 1;
+            resume_stopped_tasks(budget, effects);
+        }
+    } else {
+        return;
+    }
+
+    if !is_approved {
+        budget.declined_at = Some(now);
+    }
+}
+
+/// Resumes all tasks that stopped because this task's budget was spent.
+pub(super) fn resume_stopped_tasks(budget: &mut BudgetWaits, effects: &mut Vec<Effect>) {
+    budget.question = None;
+    if !budget.stopped.is_empty() {
+        effects.push(Effect::Resumed(std::mem::take(&mut budget.stopped)));
+    }
+}

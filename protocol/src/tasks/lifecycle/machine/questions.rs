@@ -1,0 +1,250 @@
+//! Opens, answers and withdraws the questions that a task asks its client.
+//!
+//! A root task also has a copy of each open question of its descendants, so that the client only
+//! needs to watch the root. `Question::task_id` is set on such a copy.
+
+use super::stream_parts::{self, NO_ATTEMPT};
+use super::{budget_grants, ending, parking};
+use crate::base::error_code::Refusal;
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::step_records::writes::StepWrites;
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::lifecycle::state::Work;
+use crate::tasks::record::Note;
+use crate::tasks::record::questions::{
+    Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent,
+};
+use crate::tasks::record::terms::SenderTerms;
+use crate::tasks::record::waits::OpenQuestion;
+
+/// Opens the questions that were not asked before. They must be either all the task's own
+/// questions, or all copies from a descendant.
+pub(super) fn ask(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    questions: &[Question],
+    expires_at: Timestamp,
+) {
+    let questions = state.waits.unasked(questions);
+    let Some(first_question) = questions.first() else {
+        return;
+    };
+    let are_own_questions = first_question.task_id.is_none();
+
+    let part = Part::new(PartKind::Wait)
+        .with("questions", &questions)
+        .with("expires_at", &expires_at);
+    let attempt = if are_own_questions {
+        state.attempt
+    } else {
+        NO_ATTEMPT
+    };
+    stream_parts::write(state, effects, &part, attempt, None);
+
+    let waits = &mut state.waits;
+    waits
+        .open
+        .extend(questions.iter().map(|question| OpenQuestion {
+            question: question.clone(),
+            expires_at: are_own_questions.then_some(expires_at),
+            expired_at: None,
+        }));
+    waits.count += u32::from(are_own_questions);
+    waits.has_asked_owner |= questions
+        .iter()
+        .any(|question| !question.admits(Respondent::Client));
+
+    effects.push(Effect::Asked(questions, expires_at));
+}
+
+/// Applies all answers of a client's request.
+///
+/// # Errors
+/// Fails without applying any answer if one of the answers is invalid.
+pub(super) fn apply_client_answers(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    request: &AnswersRequest,
+    respondent: Respondent,
+) -> Result<(), Refusal> {
+    state
+        .waits
+        .check_answers(&request.answers, respondent, state.status())?;
+
+    // A request that only repeats earlier answers must not change the options.
+    let has_new_answer = request
+        .answers
+        .iter()
+        .any(|answer| state.waits.question(&answer.question).is_some());
+    if has_new_answer && let Some(options) = &request.options {
+        effects.push(Effect::Options {
+            options: options.clone(),
+            by: respondent,
+            is_forwarded: request.is_forwarded,
+        });
+    }
+
+    for answer in &request.answers {
+        apply_answer(state, effects, now, answer, AnsweredBy::Client);
+    }
+    ending::fail_if_budget_declined(state, effects, now);
+
+    Ok(())
+}
+
+/// Uses a client's message as the answer to the oldest open `input` question. If there is no such
+/// question, the message becomes a steering message, which is an extra instruction for the worker.
+pub(super) fn apply_client_message(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    message: &Note,
+    authority: &Authority,
+    sender: &SenderTerms,
+) {
+    let question = state
+        .waits
+        .text_questions()
+        .find(|question| authority.may_answer(question));
+    if let Some(question) = question {
+        let text = Json::of(&message.content);
+        let answer = Answer {
+            question: question.id.clone(),
+            value: Some(question.fitted(&text).unwrap_or(text)),
+            ..Answer::default()
+        };
+        apply_answer(state, effects, now, &answer, AnsweredBy::Client);
+        state.waits.answering_messages.push(message.id);
+    } else {
+        state.steering.push(message.id);
+        state.steered_by = Some(Box::new(sender.clone()));
+        parking::on_steering_message(state, effects);
+    }
+
+    effects.push(Effect::Noted(Box::new(message.clone())));
+}
+
+/// Closes a question with an answer, and wakes the task if its wait is over. Does nothing if the
+/// question is not open.
+pub(super) fn apply_answer(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    answer: &Answer,
+    by: AnsweredBy,
+) {
+    let waits = &mut state.waits;
+    let Some(index) = waits
+        .questions()
+        .position(|question| question.id == answer.question)
+    else {
+        return;
+    };
+    let OpenQuestion {
+        question,
+        expires_at,
+        ..
+    } = waits.open.remove(index);
+    let descendant = question.task_id;
+    waits
+        .answered
+        .insert(answer.question.clone(), answer.fingerprint());
+
+    // After an outage, the server notices an expiry late. Recording the real expiry time keeps the
+    // outage from changing which of several concurrent waits ended first.
+    let answered_at = expires_at.map_or(now, |expires_at| expires_at.min(now));
+    let mut part = answer.part(by);
+    if let Some(task_id) = &descendant {
+        part = part.with("task_id", task_id);
+    }
+    if let Some(ends_step) = &question.ends_step {
+        part = part.with("ends_step", ends_step);
+    }
+    stream_parts::write(state, effects, &part, NO_ATTEMPT, Some(answered_at));
+    effects.push(Effect::Answered {
+        answer: Box::new(answer.clone()),
+        by,
+        descendant,
+        at: answered_at,
+    });
+
+    budget_grants::apply_answer(&mut state.waits.budget, effects, now, answer);
+
+    let wakes_on_any_answer = state.waits.first.is_some();
+    if descendant.is_none() && (wakes_on_any_answer || !state.waits.is_asking()) {
+        state.input_needed = false;
+        parking::wake(state, effects);
+    }
+}
+
+/// Closes a question that no longer needs an answer, by answering it with `reason` as the error.
+pub(super) fn withdraw(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    question_id: String,
+    reason: &str,
+) {
+    let answer = Answer {
+        question: question_id,
+        error: Some(Json::of(reason)),
+        ..Answer::default()
+    };
+    apply_answer(state, effects, now, &answer, AnsweredBy::Default);
+}
+
+/// Withdraws the task's own questions whose step records the worker has marked as withdrawn.
+pub(super) fn withdraw_for_worker(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    writes: &StepWrites,
+) {
+    for question_id in writes
+        .withdrawn()
+        .filter_map(|record| record.question.clone())
+    {
+        let is_own_open_question = state
+            .waits
+            .question(&question_id)
+            .is_some_and(|question| question.task_id.is_none());
+        if is_own_open_question {
+            withdraw(
+                state,
+                effects,
+                now,
+                question_id,
+                "the task no longer needs an answer",
+            );
+        }
+    }
+}
+
+/// Withdraws this task's copies of the questions of a descendant that has ended.
+pub(super) fn withdraw_for_descendant(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    descendant: TaskId,
+) {
+    let question_ids: Vec<String> = state
+        .waits
+        .questions()
+        .filter(|question| question.task_id == Some(descendant))
+        .map(|question| question.id.clone())
+        .collect();
+
+    for question_id in question_ids {
+        withdraw(
+            state,
+            effects,
+            now,
+            question_id,
+            "the task that asked the question has ended",
+        );
+    }
+}

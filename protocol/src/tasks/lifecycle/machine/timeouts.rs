@@ -1,0 +1,166 @@
+//! Applies everything that happens to a job because time has passed: expired leases and questions,
+//! finished sleeps and delays, and the deadline.
+
+use serde_json::json;
+
+use super::{budget, claims, ending, failures, parking, questions};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::event::{Effect, Reason};
+use crate::tasks::lifecycle::state::{Phase, Work};
+use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
+use crate::tasks::record::questions::{Answer, AnsweredBy, Question};
+use crate::tasks::record::{Ending, TaskStatus};
+
+/// The error type of a job that misses its deadline.
+pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
+/// The error type of a task whose question expires without a default answer.
+pub const INPUT_EXPIRED: &str = "input_expired";
+
+/// Applies all timeouts that are due at `now`.
+pub(super) fn apply_all(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, jitter: u8) {
+    // Losing a worker that waits for answers costs no try. This case must be checked before the
+    // questions expire, because the worker no longer counts as waiting after that.
+    if state.is_attempt_awaiting_answers() {
+        expire_lease(state, effects, now, jitter);
+    }
+
+    apply_wait_timeouts(state, effects, now);
+    enforce_deadline(state, effects, now);
+    expire_lease(state, effects, now, jitter);
+
+    match state.phase {
+        Phase::Delayed(until) if until <= now => {
+            state.phase = Phase::Queued;
+            effects.push(Effect::Due);
+        }
+        Phase::InReview(until) if until <= now => {
+            ending::settle(state, effects, TaskStatus::Completed)
+        }
+        _ => {}
+    }
+}
+
+fn expire_lease(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, jitter: u8) {
+    if let Some(expires_at) = state.lease_expires_at()
+        && expires_at <= now
+    {
+        failures::lose_claim(state, effects, now, jitter, Reason::Lease, expires_at);
+    }
+}
+
+fn enforce_deadline(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+    let has_passed = state
+        .deadline_at()
+        .is_some_and(|deadline_at| deadline_at <= now);
+    if state.status().is_final() || !has_passed {
+        return;
+    }
+
+    claims::announce_revocation(state, effects, Reason::Deadline);
+    if let Some(claim) = state.held() {
+        failures::record_failed_attempt(state, claim, Reason::Deadline, "was still working", now);
+    }
+    ending::end_as_dead_letter(
+        state,
+        effects,
+        now,
+        DEADLINE_EXCEEDED,
+        "the deadline has passed",
+        None,
+    );
+}
+
+/// Carries out a pending cancellation, or else expires questions and ends a finished sleep.
+fn apply_wait_timeouts(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+    if let Some((_, error)) = state.cancellation.take() {
+        let outcome = Ending {
+            status: TaskStatus::Cancelled,
+            document: error,
+        };
+        claims::announce_revocation(state, effects, Reason::Cancelled);
+        ending::end(state, effects, now, outcome, None);
+        return;
+    }
+
+    budget::expire_questions(state, effects, now);
+    postpone_expiry_until_replay(state, effects, now);
+
+    let expired_questions: Vec<Question> = state
+        .waits
+        .open
+        .iter()
+        .filter(|open| open.expires_at.is_some_and(|expires_at| expires_at <= now))
+        .map(|open| open.question.clone())
+        .collect();
+    if let Some(question) = expired_questions
+        .iter()
+        .find(|question| question.default.is_none())
+    {
+        fail_for_unanswered_question(state, effects, now, &question.id);
+        return;
+    }
+
+    for question in expired_questions {
+        let default_answer = Answer {
+            question: question.id,
+            value: question.default,
+            ..Answer::default()
+        };
+        questions::apply_answer(state, effects, now, &default_answer, AnsweredBy::Default);
+    }
+
+    if state
+        .waits
+        .wakes_at()
+        .is_some_and(|wakes_at| wakes_at <= now)
+    {
+        parking::wake(state, effects);
+    }
+}
+
+fn fail_for_unanswered_question(
+    state: &mut Work,
+    effects: &mut Vec<Effect>,
+    now: Timestamp,
+    question_id: &str,
+) {
+    let error = json!({
+        "type": INPUT_EXPIRED,
+        "message": "a question was not answered in time",
+        "details": { "question": question_id },
+    });
+
+    claims::announce_revocation(state, effects, Reason::Deadline);
+    ending::end(state, effects, now, Ending::failed(Json::of(&error)), None);
+    effects.push(Effect::DeadLetter);
+}
+
+/// Keeps an expired question from failing a task that may no longer need the answer.
+///
+/// A handler that uses steps can race a question against another wait, such as a sleep. If the other
+/// wait ended first, the next worker will withdraw the question. So the question stops accepting
+/// answers now, but fails the task only if that worker parks the task with the question still open.
+fn postpone_expiry_until_replay(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
+    if !state.has_step_records() {
+        return;
+    }
+
+    let wakes_at = state.waits.wakes_at();
+    let is_already_woken = matches!(state.phase, Phase::Queued | Phase::Limited(_));
+    for open in &mut state.waits.open {
+        let Some(expires_at) = open.expires_at else {
+            continue;
+        };
+
+        let would_fail_task =
+            expires_at <= now && open.expired_at.is_none() && open.question.default.is_none();
+        let may_have_lost_race =
+            is_already_woken || wakes_at.is_some_and(|wakes_at| wakes_at < expires_at);
+        if would_fail_task && may_have_lost_race {
+            open.expired_at = Some(expires_at);
+            open.expires_at = Some(now.plus_ms(DEADLINE_MS_DEFAULT));
+            effects.push(Effect::QuestionExpired(open.question.id.clone()));
+        }
+    }
+}

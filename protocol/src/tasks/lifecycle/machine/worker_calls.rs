@@ -1,0 +1,331 @@
+//! Handles a worker's call about a job, such as a request to renew its claim, wait, complete or fail.
+//!
+//! Every call first checks and renews the worker's claim, and then performs the requested action.
+
+use super::failures::{self, EXCLUSION_MS, TRIES_EXHAUSTED};
+use super::{claims, deadline, ending, parking, questions, restore, stream_parts};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::event::{Act, Effect, Reason, Report, Wait, Worker};
+use crate::tasks::lifecycle::state::{Claim, Hold, Phase, Work};
+use crate::tasks::record::{Ending, TaskStatus};
+
+/// How long a worker that has lost its socket keeps its claim after each call about the job.
+pub const GRACE_MS: u32 = 10_000;
+
+/// One call from a worker.
+pub(super) struct IncomingCall {
+    pub worker: Worker,
+    pub now: Timestamp,
+    /// A random number that varies the delay before a retry.
+    pub jitter: u8,
+    /// The attempt that had an active claim before the timeouts were applied for this call.
+    pub attempt_before_timeouts: Option<u32>,
+}
+
+impl IncomingCall {
+    /// Renews the caller's claim and performs the action.
+    ///
+    /// # Errors
+    /// Fails if the caller does not own the newest claim, or if a requested wait is invalid.
+    pub(super) fn apply(
+        &self,
+        state: &mut Work,
+        effects: &mut Vec<Effect>,
+        attempt: Option<u32>,
+        action: &Act,
+    ) -> Result<(), Refusal> {
+        if let Act::Wait(request) = action {
+            state.waits.check_ids(&request.questions)?;
+            deadline::check_wait_fits(state, self.now, request)?;
+        }
+        if state.policy.is_named && attempt.is_none() && state.phase != Phase::Claimed {
+            self.claim_implicitly(state, effects, action)?;
+        }
+
+        let claim = claims::find_for_caller(state, self.worker, attempt)?;
+        let claim = self.renew_claim(state, effects, claim, action);
+        self.perform(state, effects, claim, action);
+
+        Ok(())
+    }
+
+    /// Adds a child task. The request has no attempt number, so any process of the claim's agent may
+    /// send it.
+    pub(super) fn add_child(
+        &self,
+        state: &mut Work,
+        effects: &mut Vec<Effect>,
+        child: TaskId,
+        delay_ms: i64,
+    ) -> Result<(), Refusal> {
+        let needs_claim = !state.policy.is_named || state.is_unclaimed_since_restore();
+        let attempt = needs_claim.then_some(state.attempt);
+        self.apply(state, effects, attempt, &Act::Renew(Report::default()))?;
+
+        state.children.push(child);
+        if delay_ms > 0 {
+            deadline::extend_with_ancestors(state, effects, self.now, delay_ms);
+        }
+
+        Ok(())
+    }
+
+    /// Claims an unclaimed task for the provider that the task names. Such a provider may start
+    /// working without claiming the task first.
+    fn claim_implicitly(
+        &self,
+        state: &mut Work,
+        effects: &mut Vec<Effect>,
+        action: &Act,
+    ) -> Result<(), Refusal> {
+        let is_in_initial_delay = matches!(state.phase, Phase::Delayed(_)) && state.attempt == 0;
+        if matches!(state.phase, Phase::Held(_) | Phase::Parked) || is_in_initial_delay {
+            return Err(Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                TaskStatus::Pending.as_str(),
+            ));
+        }
+        restore::reject_work_without_claim(state, effects, self.now)?;
+
+        // The process that lost the previous claim gets that claim back instead of a new one. Without
+        // a socket, that process cannot be told apart from its replacement. Only a completion is then
+        // credited to it, because otherwise the task would never run out of tries.
+        let is_from_lost_claim = state
+            .claim
+            .is_some_and(|lost_claim| match self.worker.socket {
+                Some(socket) => lost_claim.socket == Some(socket.id),
+                None => matches!(action, Act::Complete(_)),
+            });
+        if is_from_lost_claim {
+            return Ok(());
+        }
+        if self.worker.socket.is_some() && state.excludes(self.worker, self.now) {
+            return Err(claims::claim_lost(state.attempt));
+        }
+
+        // Once a job has been claimed, later claims need a lease so that a lost worker is noticed.
+        let liveness = match state.policy.lease_ms {
+            Some(lease_ms) => Hold::Lease(lease_ms),
+            None if state.attempt > 0 => Hold::Lease(state.policy.quiet_ms),
+            None => Hold::Unwatched,
+        };
+        let worker = Worker {
+            socket: None,
+            ..self.worker
+        };
+        claims::begin(state, effects, self.now, worker, liveness);
+
+        Ok(())
+    }
+
+    /// Records that the worker is alive, and returns the updated claim. An expired claim becomes
+    /// active again, since no other worker has claimed the job in the meantime.
+    fn renew_claim(
+        &self,
+        state: &mut Work,
+        effects: &mut Vec<Effect>,
+        mut claim: Claim,
+        action: &Act,
+    ) -> Claim {
+        claim.heard_at = self.now;
+
+        let was_lost = state.phase != Phase::Claimed;
+        if was_lost {
+            state.phase = Phase::Claimed;
+            state.tries.pop();
+
+            // If the claim was lost just now, nobody has been notified yet, so drop those effects.
+            if self.attempt_before_timeouts == Some(state.attempt) {
+                effects
+                    .retain(|effect| matches!(effect, Effect::Part(_) | Effect::Answered { .. }));
+            } else {
+                effects.push(Effect::Claimed(claim.agent));
+            }
+        }
+
+        let is_detached_from_socket = matches!(claim.hold, Hold::Grace(_))
+            || was_lost && matches!(claim.hold, Hold::Socket(_));
+        match (self.worker.socket, claim.hold) {
+            (Some(socket), _) if is_detached_from_socket || *action == Act::Hold => {
+                claim.hold = Hold::Socket(socket.holder);
+                claim.socket = Some(socket.id);
+            }
+            // The claim is extended only briefly, because this may be the last call of a dead process.
+            (None, Hold::Grace(until)) => {
+                claim.hold = Hold::Grace(until.max(self.now.plus_ms(GRACE_MS.into())));
+            }
+            (None, _) if is_detached_from_socket => {
+                claim.hold = claims::liveness_for(state, self.worker, None);
+            }
+            _ => {}
+        }
+
+        state.claim = Some(claim);
+        claim
+    }
+
+    fn perform(&self, state: &mut Work, effects: &mut Vec<Effect>, claim: Claim, action: &Act) {
+        let now = self.now;
+        let has_named_provider = state.policy.is_named;
+
+        match action {
+            Act::Renew(report) if *report != Report::default() => {
+                state.input_needed = report.input_needed.unwrap_or(state.input_needed);
+                effects.push(Effect::Reported(report.clone()));
+            }
+            Act::Renew(_) | Act::Hold => {}
+            Act::Output { resume } => {
+                let previous_writer = std::mem::replace(&mut state.output_of, state.attempt);
+                if !resume && previous_writer != 0 && previous_writer != state.attempt {
+                    effects.push(Effect::OutputRestarted);
+                }
+            }
+            Act::Wait(request) => self.wait(state, effects, claim, request),
+
+            Act::Release { .. }
+                if !state.has_step_records()
+                    && (state.has_attempt_asked() || state.waits.is_asking()) =>
+            {
+                release_after_asking(state, effects, now, claim);
+            }
+            Act::Release { delay_ms, message } => {
+                state.claim = None;
+                let excluded_until = now.plus_ms(delay_ms.unwrap_or(EXCLUSION_MS));
+                failures::exclude_worker(state, effects, now, claim, excluded_until);
+
+                // Whatever blocks one process of a named provider blocks its other processes too, so
+                // the delay then applies to the whole task.
+                let task_delay_ms = if has_named_provider {
+                    delay_ms.unwrap_or(0)
+                } else {
+                    0
+                };
+                let available_at = now.plus_ms(task_delay_ms);
+                claims::requeue(
+                    state,
+                    effects,
+                    now,
+                    claim,
+                    Reason::Released,
+                    available_at,
+                    message.clone(),
+                );
+            }
+
+            Act::Complete(output) => {
+                let outcome = Ending::completed(output.clone());
+                ending::end(state, effects, now, outcome, Some(claim.agent));
+            }
+            Act::Fail {
+                error,
+                retry,
+                retry_in_ms,
+            } => {
+                failures::record_reported_error(state, now, claim, error);
+                if retry.unwrap_or(!has_named_provider) {
+                    state.claim = None;
+                    let delay_ms =
+                        retry_in_ms.unwrap_or_else(|| failures::backoff_ms(state, self.jitter));
+                    let retry_at = now.plus_ms(delay_ms);
+                    failures::retry_or_give_up(
+                        state,
+                        effects,
+                        now,
+                        claim,
+                        Reason::Failed,
+                        retry_at,
+                    );
+                } else {
+                    let outcome = Ending::failed(error.clone());
+                    ending::end(state, effects, now, outcome, Some(claim.agent));
+                }
+            }
+            Act::GiveUp(error) => {
+                failures::record_reported_error(state, now, claim, error);
+                let cause = "a step has used all of its tries";
+                ending::end_as_dead_letter(
+                    state,
+                    effects,
+                    now,
+                    TRIES_EXHAUSTED,
+                    cause,
+                    Some(claim.agent),
+                );
+            }
+
+            Act::Interrupt(_) if state.is_attempt_awaiting_answers() => {
+                parking::park_after_losing_worker(state, effects, claim);
+            }
+            Act::Interrupt(load) => {
+                let lost_claim = Claim {
+                    load: *load,
+                    ..claim
+                };
+                let description = "failed: its host was lost";
+                failures::record_failed_attempt(state, lost_claim, Reason::Lease, description, now);
+                state.claim = None;
+                failures::retry_or_give_up(state, effects, now, claim, Reason::Failed, now);
+            }
+        }
+    }
+
+    /// Stores the data in a wait request and asks its questions. Then parks the task, unless the
+    /// worker keeps its claim or names nothing to wait for.
+    fn wait(&self, state: &mut Work, effects: &mut Vec<Effect>, claim: Claim, request: &Wait) {
+        let now = self.now;
+
+        effects.extend(request.checkpoint.clone().map(Effect::Checkpoint));
+        effects.extend(request.charged.map(Effect::Charge));
+        effects.extend(request.cleanup.clone().map(Effect::Cleanup));
+        if let Some(writes) = &request.steps {
+            effects.push(Effect::Steps(claim.agent, writes.clone()));
+            questions::withdraw_for_worker(state, effects, now, writes);
+        }
+
+        if let Some(needs_ms) = request.needs_ms {
+            deadline::extend_with_ancestors(state, effects, now, needs_ms);
+        }
+        deadline::announce_long_sleep(effects, request);
+
+        let waits_for_something = !request.questions.is_empty()
+            || request.children.is_some()
+            || request.sleep_ms.is_some()
+            || !request.events.is_empty();
+        let should_park = waits_for_something && matches!(request.act, Act::Release { .. });
+        if should_park && request.until_first.is_none() {
+            stream_parts::write_step_boundary(state, effects);
+        }
+        if !request.questions.is_empty() {
+            state.waits.asked_in = state.attempt;
+            questions::ask(
+                state,
+                effects,
+                &request.questions,
+                now.plus_ms(request.expires_ms),
+            );
+        }
+
+        if let Some(open_question_ids) = &request.until_first {
+            parking::park_until_any(state, effects, now, claim, request, open_question_ids);
+        } else if should_park {
+            parking::park_for_request(state, effects, now, claim, request);
+        } else {
+            self.perform(state, effects, claim, &request.act);
+        }
+    }
+}
+
+/// Handles a plain release by a worker that has asked questions. The task is parked until they are
+/// answered. Unlike after other releases, the same worker may claim the task again immediately.
+fn release_after_asking(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, claim: Claim) {
+    if state.waits.is_asking() {
+        stream_parts::write_step_boundary(state, effects);
+    }
+
+    parking::park(state, effects, now, claim);
+    if !state.waits.is_asking() {
+        parking::wake(state, effects);
+    }
+}
