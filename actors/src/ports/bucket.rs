@@ -1,4 +1,5 @@
-//! The port to a bucket, which keeps files' pieces in place of the store.
+//! The interface to an object storage bucket, such as S3. If a bucket is configured, it holds the
+//! numbered pieces of files instead of the database.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -8,10 +9,10 @@ use super::store::StoreResult;
 
 #[async_trait]
 pub trait Bucket: Send + Sync + 'static {
-    async fn put(&self, file: FileId, number: u64, stored: Bytes) -> StoreResult<()>;
+    async fn put(&self, file: FileId, number: u64, content: Bytes) -> StoreResult<()>;
 
     async fn get(&self, file: FileId, number: u64) -> StoreResult<Option<Bytes>>;
 
-    /// Succeeds for a piece that does not exist.
+    /// Deletes a piece. Succeeds even if the piece does not exist.
     async fn delete(&self, file: FileId, number: u64) -> StoreResult<()>;
 }

@@ -1,7 +1,8 @@
-//! The port to the other nodes of a cluster. A single node uses [`SingleNode`].
+//! The interface to the other nodes of a cluster. A node without a cluster uses [`SingleNode`].
 //!
-//! On any transport, messages to a node arrive once and in order; when that fails, both sides get
-//! [`Event::Reset`]. Calls to a receiver are serialised per peer, and it must never block.
+//! On every transport, messages to a node arrive once and in order. If that cannot be guaranteed,
+//! both sides get [`Event::Reset`]. The events of one peer are delivered one at a time, and the
+//! receiver must never block.
 
 use std::sync::Arc;
 
@@ -12,33 +13,35 @@ use tokio::sync::watch;
 
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A node is up. [`Event::Down`] for any previous incarnation is delivered first.
+    /// A node is up. If the node has restarted, [`Event::Down`] for its previous process is
+    /// delivered first.
     Up(NodeKey),
     /// A node has left, timed out or restarted.
     Down(NodeKey),
-    /// In-flight messages to and from this node may be lost. It is still up.
+    /// Messages to and from this node may have been lost. The node is still up.
     Reset(NodeKey),
     Message(NodeKey, Box<Message>),
 }
 
-/// Handles long-poll traffic between nodes. Implemented by the front end.
+/// Handles the long-poll requests that nodes forward to each other. The HTTP layer implements this
+/// trait.
 pub trait Polls: Send + Sync + 'static {
     /// Handles a forwarded request, or a peer's message about one.
-    fn hear(&self, node: NodeKey, passed: ForwardedPoll);
+    fn hear(&self, node: NodeKey, forwarded: ForwardedPoll);
 
-    /// Requests forwarded to or from `node` may have been lost.
+    /// Called when requests that were forwarded to or from `node` may have been lost.
     fn missed(&self, node: &NodeKey);
 }
 
 pub trait Receiver: Send + Sync + 'static {
-    /// Must not block.
+    /// Handles an event from the cluster. This must not block.
     fn receive(&self, event: Event);
 }
 
 pub trait Cluster: Send + Sync + 'static {
     fn me(&self) -> &NodeKey;
 
-    /// Whether there are no other nodes and never will be.
+    /// Returns whether this node runs without a cluster, so that there will never be other nodes.
     fn is_alone(&self) -> bool {
         false
     }
@@ -47,7 +50,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// [`Event::Down`].
     fn members(&self) -> watch::Receiver<Arc<Members>>;
 
-    /// Returns `false` if the node is down, or if its backlog is full, which resets the session.
+    /// Queues a message for a node. Returns `false` if the node is down, or if its backlog is full.
+    /// A full backlog also causes an [`Event::Reset`].
     fn send(&self, to: &NodeKey, message: Message) -> bool;
 
     /// Sends one message to several nodes. Returns the number of failed sends.
@@ -57,12 +61,12 @@ pub trait Cluster: Send + Sync + 'static {
             .count()
     }
 
-    /// Bytes queued or in flight to a node.
+    /// Returns the number of bytes that are queued or in flight to a node.
     fn backlog(&self, _to: &NodeKey) -> usize {
         0
     }
 
-    /// The other nodes that are up.
+    /// Returns the other nodes that are up.
     fn others(&self) -> Vec<NodeKey> {
         let members = self.members();
         let members = members.borrow();
@@ -78,7 +82,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Starts delivering events to `receiver`. Called once.
     fn start(&self, receiver: Arc<dyn Receiver>);
 
-    /// Announces that this node is shutting down and takes no new ownership.
+    /// Announces that this node is shutting down, and will not become the owner of any more streams
+    /// or hosted agents.
     fn drain(&self);
 }
 

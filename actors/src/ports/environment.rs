@@ -1,4 +1,4 @@
-//! The ports for time and randomness.
+//! The interfaces to the clock and to randomness, which tests can replace.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,13 +7,14 @@ use muster_protocol::base::ids::IdEntropy;
 use muster_protocol::base::time::Timestamp;
 
 pub trait Clock: Send + Sync + 'static {
-    /// Wall-clock time, for records and for what clients see.
+    /// Returns the wall-clock time, which is used in stored records and in responses to clients.
     fn now(&self) -> Timestamp;
 
-    /// Monotonic time, for measuring intervals.
+    /// Returns the monotonic time, which is used to measure intervals.
     fn monotonic_us(&self) -> u64;
 
-    /// Time for noticing pauses. It goes on while the machine sleeps, and no drill moves it.
+    /// Returns a time for detecting pauses of the process. It keeps running while the machine is
+    /// suspended, and tests that shift the clock do not affect it.
     fn elapsed_ms(&self) -> u64 {
         self.monotonic_us() / 1_000
     }
@@ -32,7 +33,8 @@ pub struct Environment {
     ids_made: Arc<AtomicU32>,
 }
 
-/// Width of the counter after an id's timestamp (RFC 9562 §6.2, method 1). Leaves 48 random bits.
+/// The width of the counter that follows an id's timestamp (RFC 9562 §6.2, method 1). This leaves
+/// 48 random bits.
 const COUNTER_BITS: u32 = 26;
 
 impl Environment {
@@ -60,16 +62,17 @@ impl Environment {
         self.clock.monotonic_us()
     }
 
-    /// The part of an id after its timestamp: a counter, then random bits. Ids generated here
-    /// within one millisecond sort in creation order, except when the counter wraps, every 2^26
-    /// ids.
+    /// Returns the part of a new id that follows its timestamp: a counter, and then random bits.
+    /// Ids that this node generates within one millisecond sort in creation order, except when the
+    /// counter wraps around, which happens every 2^26 ids.
     #[must_use]
     pub fn id_entropy(&self) -> IdEntropy {
         let mut bytes: IdEntropy = self.random();
-        let nth = self.ids_made.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
+        let counter = self.ids_made.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
+
         // An id uses the low 12 bits of the first two bytes and the low 6 bits of the third.
-        let [_, _, low_bits @ ..] = (nth & 0x3FFF).to_be_bytes();
-        let [_, _, high_bits @ ..] = (nth >> 14).to_be_bytes();
+        let [_, _, low_bits @ ..] = (counter & 0x3FFF).to_be_bytes();
+        let [_, _, high_bits @ ..] = (counter >> 14).to_be_bytes();
         bytes[..2].copy_from_slice(&high_bits);
         bytes[2..4].copy_from_slice(&low_bits);
         bytes
@@ -85,7 +88,7 @@ impl Environment {
 
 #[cfg(test)]
 impl Environment {
-    /// Time stands still, and every random byte is zero.
+    /// Returns an environment in which time stands still and every random byte is zero.
     pub(crate) fn frozen() -> Self {
         struct Frozen;
 

@@ -1,4 +1,5 @@
-//! The traits through which actors reach the store, a bucket, other nodes, time and randomness.
+//! The traits through which actors reach the outside world: the store, object storage, other nodes,
+//! the clock and randomness.
 
 pub mod bucket;
 pub mod cluster;

@@ -1,6 +1,8 @@
-//! The port to the store: one method per transaction. Decisions are made by `muster-protocol` and
-//! by callers; the store compares and sets, and refuses what no longer fits. Time is an argument.
-//! Every backend passes the same conformance suite.
+//! The interface to the store (the database), with one method for each transaction.
+//!
+//! Decisions are made by `muster-protocol` and by the callers. The store only checks that a change
+//! is still valid under its locks, and rejects the change otherwise. The current time is always
+//! passed as an argument. Every backend passes the same conformance tests.
 
 mod admin;
 mod app_history;
@@ -96,8 +98,8 @@ pub use self::waits::WaitStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
 pub use self::work::{ChildOrigin, DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
 
-/// Why a transaction failed. Nothing was changed, unless the database became unreachable during the
-/// commit.
+/// The reason why a transaction failed. Nothing was changed, unless the database became unreachable
+/// during the commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error("not found")]
@@ -107,19 +109,20 @@ pub enum StoreError {
     /// The owner's quota for this kind of record is used up.
     #[error("limit reached")]
     LimitReached,
-    /// The task is not in the expected state. Carries the actual one.
+    /// The task does not have the expected status. The value is its actual status.
     #[error("the task is {}", .0.as_str())]
     WrongStatus(TaskStatus),
     /// The record changed since it was read.
     #[error("the record changed after it was read, so the update was not saved")]
     Conflict,
-    /// A debit exceeds the account's balance. Carries the available amount.
+    /// A debit exceeds the account's balance. The value is the available amount.
     #[error("insufficient balance")]
     InsufficientBalance(Amount),
-    /// A rule that can only be checked under the transaction's locks has refused the change.
+    /// A check that needs the transaction's locks has rejected the change.
     #[error("{0}")]
     Refused(Box<Refusal>),
-    /// Another owner has claimed the stream: the caller's epoch or seq is stale.
+    /// Another node has taken over the stream, so the caller's epoch (its ownership number) or
+    /// sequence number is outdated.
     #[error("the write was rejected because another node has taken over from this node")]
     Fenced,
     /// The credential's user is suspended.
@@ -165,7 +168,7 @@ impl From<StoreError> for Refusal {
 }
 
 impl StoreError {
-    /// Converts the error to a refusal, which for `LimitReached` names this limit.
+    /// Converts the error to an API error. For `LimitReached`, the API error names this limit.
     #[must_use]
     pub fn at(self, limit: Limit) -> Refusal {
         if self == Self::LimitReached {
@@ -179,23 +182,23 @@ impl StoreError {
 pub type StoreResult<T> = Result<T, StoreError>;
 
 /// Turns [`StoreError::NotFound`] into `None`.
-pub(crate) fn if_found<T>(read: StoreResult<T>) -> StoreResult<Option<T>> {
-    match read {
+pub(crate) fn if_found<T>(result: StoreResult<T>) -> StoreResult<Option<T>> {
+    match result {
         Err(StoreError::NotFound) => Ok(None),
         found => found.map(Some),
     }
 }
 
-/// Cap on the reported total of a list.
+/// Some lists stop counting their total at this number.
 pub const COUNTED_MAX: u64 = 10_000;
 
-/// What a transaction does about rows that another transaction has locked. Only PostgreSQL has such
+/// How a transaction handles rows that another transaction has locked. Only PostgreSQL has row
 /// locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Locks {
-    /// It waits, since most locks are held for a round trip or two.
+    /// The transaction waits. Most locks are held for only one or two round trips.
     Wait,
-    /// It leaves the work that would have to wait for a later transaction.
+    /// The transaction skips the locked rows, and leaves them for a later transaction.
     Skip,
 }
 
@@ -203,7 +206,7 @@ pub enum Locks {
 pub struct Page<T> {
     /// Newest first.
     pub items: Vec<T>,
-    /// Size of the whole list. Some lists cap it at [`COUNTED_MAX`].
+    /// The size of the entire list. Some lists cap it at [`COUNTED_MAX`].
     pub total: u64,
     /// Cursor of the next page, if any.
     pub next: Option<[u8; 16]>,
@@ -225,7 +228,7 @@ pub struct TaskFilter {
     pub status: Option<TaskStatus>,
     pub provider: Option<AgentId>,
     pub client: Option<AgentId>,
-    /// A further agent that must be the client or the provider.
+    /// A second agent that must be the client or the provider.
     pub with: Option<AgentId>,
     pub capability: Option<String>,
     pub external_client: Option<String>,
@@ -235,16 +238,17 @@ pub struct TaskFilter {
     pub conversation: Option<ConversationId>,
     /// Matches only the owner of the client.
     pub client_owner: Option<UserId>,
-    /// Matches the client of the task or of its root.
+    /// Matches the client of the task or of its top-level ancestor.
     pub tree_of: Option<AgentId>,
-    /// Matches the tasks with an open question for their owner, and perhaps a few others.
+    /// Matches the tasks that have an open question for their owner. A few other tasks may match
+    /// too.
     pub asks_owner: bool,
     pub selection: Selection,
-    /// Matches the tasks that this can still be done to.
+    /// Matches the tasks to which this bulk action can still be applied.
     pub admits: Option<Action>,
 }
 
-/// Looks for the capabilities of the active agents that could take a client's queued tasks.
+/// A search for the capabilities of the active agents that could take a client's queued tasks.
 #[derive(Clone, Debug)]
 pub struct CapabilitySearch {
     pub client: AgentId,
@@ -261,7 +265,7 @@ pub struct HiringFilter {
     /// Matches the client or the hired agent.
     pub agent: Option<AgentId>,
     pub status: Option<HiringStatus>,
-    /// Offset from the newest hiring.
+    /// The number of hirings to skip, starting with the newest.
     pub skip: u32,
 }
 
@@ -269,12 +273,13 @@ pub struct HiringFilter {
 #[derive(Clone, Debug)]
 pub struct Finish {
     pub task: TaskId,
-    /// The epoch of the caller's claim on the task's stream.
+    /// The epoch (ownership number) under which the caller owns the task's stream.
     pub epoch: u64,
     pub ending: Ending,
     /// The agent that ended the task, if an agent did.
     pub by: Option<AgentId>,
-    /// The last seq the caller assigned. Every chunk must be stored before the task ends.
+    /// The last sequence number that the caller has assigned. Every chunk must be stored before the
+    /// task ends.
     pub last_seq: u64,
     pub now: Timestamp,
 }
@@ -283,7 +288,7 @@ pub struct Finish {
 #[derive(Clone, Debug)]
 pub struct Reassign {
     pub task: TaskId,
-    /// The epoch of the caller's claim on the task's stream.
+    /// The epoch (ownership number) under which the caller owns the task's stream.
     pub epoch: u64,
     /// The new provider.
     pub provider: AgentId,
@@ -291,7 +296,7 @@ pub struct Reassign {
     pub now: Timestamp,
 }
 
-/// What suspending a user, or ending the suspension, has changed.
+/// The changes that were made by suspending a user, or by ending the suspension.
 #[derive(Clone, Debug)]
 pub struct Suspension {
     pub user: User,
@@ -305,12 +310,13 @@ pub struct Suspension {
 #[async_trait]
 pub trait AccountStore: Send + Sync + 'static {
     /// Stores the hash of the operator's token unless one exists. Returns the stored hash.
-    async fn operator_hash(&self, first: SecretHash) -> StoreResult<SecretHash>;
+    async fn operator_hash(&self, initial_hash: SecretHash) -> StoreResult<SecretHash>;
 
     async fn create_user(&self, user: User) -> StoreResult<()>;
     async fn user(&self, id: UserId) -> StoreResult<User>;
     async fn users(&self, page: PageRequest) -> StoreResult<Page<User>>;
-    /// Suspends a user and their agents, or gives each its former status.
+    /// Suspends a user and their agents. If `is_suspended` is false, restores the former status of
+    /// each.
     async fn suspend_user(
         &self,
         id: UserId,
@@ -318,9 +324,9 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Suspension>;
 
-    /// Adds a credential. An owner may have `live_max` live keys and tokens, plus `live_max`
-    /// sessions. At the limit a key is rejected, while a session revokes the oldest one, whose id
-    /// is returned. `NotFound`: the parent or issuing credential is no longer live.
+    /// Adds a credential. An owner may have `live_max` live keys and tokens, and as many sessions.
+    /// At the limit, a new key is rejected, whereas a new session revokes the oldest session, whose
+    /// id is returned. Fails with `NotFound` if the parent or issuing credential is no longer live.
     async fn create_credential(
         &self,
         credential: Credential,
@@ -334,31 +340,32 @@ pub trait AccountStore: Send + Sync + 'static {
         ended_before: Timestamp,
         rows_max: usize,
     ) -> StoreResult<usize>;
-    /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a
-    /// suspended user's token.
+    /// Looks up a credential, and its agent if it belongs to one. Fails with `Suspended` for the
+    /// token of a suspended user.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
     /// Reads a credential, even a revoked one.
     async fn credential(&self, id: CredentialId) -> StoreResult<Credential>;
-    /// Includes revoked credentials.
+    /// Lists an owner's credentials, including revoked ones.
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;
-    /// Revocations since `at`, oldest first; `after` breaks ties at exactly that time. Pollers
-    /// should overlap their queries, to allow for clock skew and slow commits.
+    /// Lists the revocations since `at`, oldest first. `after` is the cursor among those at exactly
+    /// that time. Callers that poll should overlap their queries, to allow for clock skew and slow
+    /// commits.
     async fn credentials_ended_since(
         &self,
         at: Timestamp,
         after: Option<CredentialId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>>;
-    /// Revokes a credential and deletes the webhooks created with it. For an agent's key, this
-    /// cascades to its sessions and the keys it issued, recursively. For a user's token it cascades
-    /// only if `derived` is set, since the token may have registered a whole fleet. Returns all
-    /// revoked ids, those of app keys too.
+    /// Revokes a credential, and deletes the webhooks that were created with it. Revoking an
+    /// agent's key also revokes its sessions and the keys that it issued, recursively. For a user's
+    /// token, this happens only if `include_derived` is set, because the token may have registered
+    /// many agents. Returns all revoked ids, including those of app keys.
     async fn revoke_credential(
         &self,
         owner: Owner,
         id: CredentialId,
         now: Timestamp,
-        derived: bool,
+        include_derived: bool,
     ) -> StoreResult<Vec<CredentialId>>;
     /// Revokes `old` and its sessions, and adds `new` for the same owner, which inherits everything
     /// else created with `old`. Returns the new credential as stored and the revoked ids.
@@ -369,8 +376,8 @@ pub trait AccountStore: Send + Sync + 'static {
         hash: SecretHash,
     ) -> StoreResult<(Credential, Vec<CredentialId>)>;
 
-    /// Adds an agent with its first key. The DID must be unique. `NotFound`: the key's issuer is no
-    /// longer live.
+    /// Adds an agent with its first key. The agent's DID (its public name) must be unique. Fails
+    /// with `NotFound` if the credential that issued the key is no longer live.
     async fn create_agent(
         &self,
         agent: Agent,
@@ -382,11 +389,13 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn agent_by_did(&self, did: &str) -> StoreResult<Agent>;
     async fn agents(&self, page: PageRequest) -> StoreResult<Page<Agent>>;
     async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<Page<Agent>>;
-    /// Assigns an unowned agent to a user, along with the tasks and hirings it created.
+    /// Assigns an agent without an owner to a user, along with the tasks and hirings that the agent
+    /// has created.
     async fn claim_agent(&self, id: AgentId, user: UserId, now: Timestamp) -> StoreResult<Agent>;
-    /// Replaces an agent's own fields, if it has not changed since `read.updated_at`.
-    async fn update_agent(&self, read: &Agent, new: Agent) -> StoreResult<()>;
-    /// Whether `key` is a former signing key of the agent.
+    /// Replaces an agent's editable fields, unless the agent has changed since
+    /// `previous.updated_at`.
+    async fn update_agent(&self, previous: &Agent, new: Agent) -> StoreResult<()>;
+    /// Returns whether `key` is a former signing key of the agent.
     async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
     /// Sets an agent's status. A ban deletes its webhooks and expires the messages it has sent that
     /// are still open. During a suspension its webhooks receive only the suspension event.
@@ -396,8 +405,8 @@ pub trait AccountStore: Send + Sync + 'static {
         status: AgentStatus,
         now: Timestamp,
     ) -> StoreResult<Agent>;
-    /// Agents barred from connecting and updated since `at`. Ordered and paged like
-    /// [`Self::credentials_ended_since`].
+    /// Lists the agents that may not connect and were updated since `at`. The order and the cursor
+    /// work as in [`Self::credentials_ended_since`].
     async fn agents_stopped_since(
         &self,
         at: Timestamp,
@@ -406,7 +415,8 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<(Timestamp, AgentId)>>;
     /// Records when an agent was last online.
     async fn set_last_seen(&self, id: AgentId, now: Timestamp) -> StoreResult<()>;
-    /// Matching agents visible to `viewer`, best match first, excluding `except`.
+    /// Lists the matching agents that are visible to `viewer` and are not in `except`, best match
+    /// first.
     async fn find_agents(
         &self,
         query: &Query,
@@ -414,7 +424,8 @@ pub trait AccountStore: Send + Sync + 'static {
         except: &HashSet<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<Agent>>;
-    /// Capabilities of active public agents, with agent counts, most common first.
+    /// Lists the capabilities of active public agents, each with its number of agents, most common
+    /// first.
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>>;
     async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>>;
 
@@ -427,15 +438,16 @@ pub trait AccountStore: Send + Sync + 'static {
         blocks_max: usize,
     ) -> StoreResult<()>;
     async fn unblock(&self, by: AgentId, other: AgentId) -> StoreResult<()>;
-    /// The agents that `agent` blocks, with each block's expiry.
+    /// Lists the agents that `agent` blocks, each with the block's expiry.
     async fn blocks_by(
         &self,
         agent: AgentId,
         now: Timestamp,
     ) -> StoreResult<Vec<(AgentId, Option<Timestamp>)>>;
-    /// Everybody an agent blocks or is blocked by.
+    /// Returns all agents that this agent blocks or is blocked by.
     async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs>;
-    /// [`Self::agent`] and [`Self::blocked_pairs`] together: a call costs more than either query.
+    /// Combines [`Self::agent`] and [`Self::blocked_pairs`], because a call to the store costs more
+    /// than either query.
     async fn agent_with_blocks(
         &self,
         id: AgentId,
@@ -446,28 +458,31 @@ pub trait AccountStore: Send + Sync + 'static {
 /// The other agent of each block, and when the block expires.
 pub type BlockedPairs = HashMap<AgentId, Option<Timestamp>>;
 
-/// Tasks, hirings and their notes.
+/// Stores tasks, hirings and notes. A hiring is an order that hires an agent at its listed price,
+/// and a note is a message that is attached to a task.
 #[async_trait]
 pub trait TaskStore: Send + Sync + 'static {
-    /// Atomically adds a task and its hiring, if any, and posts its escrow
-    /// (`Task::entries_at_creation`). `AlreadyExists`: the request named in its payment has already
+    /// Atomically adds a task and its hiring, if any, and moves its price into escrow
+    /// (`Task::entries_at_creation`). Fails with `AlreadyExists` if its idempotency key has already
     /// created a task.
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()>;
     async fn task(&self, id: TaskId) -> StoreResult<Task>;
-    /// For a caller that sends the task to nobody.
+    /// Reads a task without its input, which may be large. Use this unless the task is sent to a
+    /// client or worker.
     async fn task_without_input(&self, id: TaskId) -> StoreResult<Task>;
-    /// The task created by a request with an idempotency key.
+    /// Returns the task that was created with an idempotency key.
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task>;
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>>;
-    /// Ends a pending or in-progress task, settles its escrow and updates its provider's counts.
-    /// `Fenced`: another owner has claimed the stream, or some chunks are not stored.
+    /// Ends a pending or running task, settles its escrow and updates its provider's statistics.
+    /// Fails with `Fenced` if another node has taken over the stream, or if some chunks are not
+    /// stored.
     async fn finish_task(&self, finish: Finish) -> StoreResult<Task>;
-    /// Moves a pending task and its hiring to another provider. `Fenced`: another owner has claimed
-    /// the stream.
+    /// Moves a pending task and its hiring to another provider. Fails with `Fenced` if another node
+    /// has taken over the stream.
     async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task>;
     /// A task's events, oldest first.
     async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>>;
-    /// Adds a note to a task, unless it has `notes_max`.
+    /// Adds a note to a task, unless the task already has `notes_max` notes.
     async fn add_note(&self, task: TaskId, note: Note, notes_max: usize) -> StoreResult<()>;
     /// The notes of a task, oldest first.
     async fn notes(&self, task: TaskId) -> StoreResult<Vec<Note>>;
@@ -522,18 +537,19 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
-    /// Whether a node without the feature may return in a rollback, or was in the cluster within
-    /// the last minute.
+    /// Returns whether a feature must stay disabled. This is the case if the cluster can still be
+    /// rolled back to a release without the feature, or had a node of such a release within the
+    /// last minute.
     async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool)
     -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.
     async fn clean_up(&self) -> StoreResult<()>;
 
-    /// Records a node's clock against the store's, and returns the readings of all nodes that share
-    /// the store. A single-node store returns none.
+    /// Records how a node's clock compares with the store's, and returns the readings of all nodes
+    /// that share the store. A single-node store returns no readings.
     async fn compare_clocks(&self, _node: &str, _clock: fn() -> Timestamp) -> StoreResult<Clocks> {
         Ok(Clocks::default())
     }
-    /// Flushes queued writes and closes. Nothing is written afterwards.
+    /// Flushes the queued writes and closes the store. Nothing is written afterwards.
     async fn close(&self);
 }

@@ -1,5 +1,5 @@
-//! The port to a tracing backend. Of a task's content, only its usage, the names of its steps and
-//! the types of their errors pass it.
+//! The interface to a tracing backend. The only task content that is exported is the task's usage,
+//! the names of its steps and the types of their errors.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -11,7 +11,7 @@ use muster_protocol::tasks::steps::view::StepView;
 
 pub struct EndedTask {
     pub id: TaskId,
-    /// `None` if the task's span is the root of its own trace.
+    /// The caller's span, or `None` if the task's span is the root of its own trace.
     pub caller: Option<TraceParent>,
     pub capability: String,
     pub conversation: Option<ConversationId>,
@@ -22,7 +22,8 @@ pub struct EndedTask {
 
 /// Sends the spans of ended tasks to a backend. No method may block.
 pub trait TraceExporter: Send + Sync + 'static {
-    /// Whether a task is traced. The answer is the same on every node, and each time.
+    /// Returns whether a task is traced. The result must be the same on every node and for every
+    /// call.
     fn is_sampled(&self, task: TaskId, caller: Option<TraceParent>) -> bool;
-    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], used: &Amounts);
+    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], usage: &Amounts);
 }

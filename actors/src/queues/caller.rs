@@ -1,4 +1,5 @@
-//! The values in a call about a claim: its caller, its result, and the last renewal.
+//! Types for a worker's requests about a task that it has claimed: the caller, the result, and the
+//! claim's last renewal.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use muster_protocol::tasks::lifecycle::event::{Socket, Worker};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
 
-/// Chunks within this time of a renewal do not renew again, so a lease may expire this much early.
+/// Output chunks that arrive within this time of a renewal do not renew the claim again. A lease
+/// may therefore expire this much too early.
 const RENEWED_MS: i64 = 250;
 
 /// The caller of an operation on a claim.
@@ -31,7 +33,8 @@ impl From<AgentId> for Caller {
 
 impl From<Caller> for Worker {
     fn from(caller: Caller) -> Self {
-        // The worker table fills in the holder when it adds the call to a batch.
+        // The worker table fills in `holder`, the id of this node's heartbeat row, when it adds the
+        // request to a transaction.
         Self {
             agent: caller.agent,
             socket: caller.worker_id.map(|id| Socket { holder: 0, id }),
@@ -39,11 +42,11 @@ impl From<Caller> for Worker {
     }
 }
 
-/// A renewal that the store has.
+/// A renewal of a claim that has been committed to the store.
 #[derive(Clone, Copy)]
 pub(super) struct Renewal {
     pub caller: Caller,
-    /// The attempt that the caller named.
+    /// The attempt number that the caller sent, if any.
     pub named: Option<u32>,
     pub attempt: u32,
     pub at: Timestamp,
@@ -55,11 +58,12 @@ impl Renewal {
     }
 }
 
-/// The job after an event was applied, and its latest attempt at that moment.
+/// The result of an event: the job (queue entry) after the transaction, and the job's attempt
+/// number right after the event.
 pub type Answered = (Arc<Job>, u32);
 
-pub(crate) fn task_of(answered: Answered) -> Result<Task, Refusal> {
-    let (job, _) = answered;
+pub(crate) fn task_of(applied: Answered) -> Result<Task, Refusal> {
+    let (job, _) = applied;
     job.task()
         .cloned()
         .ok_or_else(|| ErrorCode::NotFound.into())

@@ -1,4 +1,8 @@
-//! The dispatcher's input, and its replies.
+//! The commands of the dispatcher, which is the actor that applies a node's queue work in batches
+//! (one transaction each).
+//!
+//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
+//! capability. Workers are identified by a `u64` id.
 
 use std::sync::Arc;
 
@@ -16,47 +20,55 @@ use super::caller::Answered;
 use super::worker_table::{Demand, Registration};
 use crate::runtime::reply::Reply;
 
-/// Events per batch; also the limit for new tasks, for new turns, and for new messages.
+/// The maximum number of events in one batch. The same limit applies separately to new tasks, new
+/// turns and new messages.
 pub(super) const BATCH_MAX: usize = 500;
 
-/// Handled between transactions, so the worker table does not change during a batch.
+/// The dispatcher handles commands between transactions, so the table of workers does not change
+/// during a batch.
 pub(super) enum Command {
     Apply(TaskId, Event, Reply<Answered>),
-    /// The reply says whether the task was added. It is not if another has its key.
+    /// Adds a task. The reply is `false` if another task has the same idempotency key.
     AddTask(Box<Job>, Reply<bool>),
-    /// Adds a task that is a child of the event's task, if that accepts the event.
+    /// Applies the event to the parent task, and adds the child if the parent accepts the event.
     AddChild(Box<Job>, TaskId, Event, Reply<Answered>),
     AddTurn(Box<NewTurn>, Reply<AddedTurn>),
-    /// Adds the copies of a message, all in one batch.
+    /// Adds the copies of a realtime message, one for each consumer group, in a single batch.
     AddMessages(Vec<Job>, Reply<()>),
-    /// Has the next batch look at the rules' allowances that are due.
+    /// Makes the next batch check the rules' limit counters whose waiting jobs may now be able to
+    /// run.
     ServeDueAllowances(Reply<()>),
     Register(u64, Box<Registration>),
     /// Sets a worker's slots, filters and lanes.
     Ready(u64, Box<Demand>),
-    /// Updates agents whose lanes may have changed.
+    /// Updates the workers of these agents, because the lanes that they may claim from may have
+    /// changed.
     Refresh(Vec<Candidate>),
-    /// Ends a waiting request once it is certain that there is no work for it.
+    /// Ends an HTTP request that waits for tasks, as soon as it is certain that no task is
+    /// available.
     StopWaiting(u64),
     Unregister(u64),
-    /// A worker's message was refused unread, so the refusal may concern any of the worker's
-    /// claims.
+    /// Records on all of a worker's claimed tasks why one of its messages was rejected. The message
+    /// was not parsed, so its task is unknown.
     Refused(u64, String),
+    /// A job was queued at this position of the lane.
     Hint(Lane, i64),
+    /// A periodic poll has found these lowest positions of lanes.
     Polled(Vec<(Lane, i64)>),
     /// Another node has changed these tasks.
     Changed(Vec<TaskId>),
-    /// Hints from other nodes may have been lost.
+    /// Notifications from other nodes may have been lost.
     Missed,
+    /// Checks the claims whose workers have been silent for too long.
     CheckSilent,
 }
 
-/// Those who wait for a batch, in the order of its contents.
+/// The callers that wait for a batch. Each list is in the same order as the batch's contents.
 #[derive(Default)]
 pub(super) struct Replies {
     pub events: Vec<Reply<Answered>>,
     pub tasks: Vec<(TaskId, Reply<bool>)>,
-    /// Those who learn only that the batch has committed.
+    /// The callers that only need to know that the batch has committed.
     pub commits: Vec<Reply<()>>,
     pub turns: Vec<Reply<AddedTurn>>,
 }
@@ -64,21 +76,20 @@ pub(super) struct Replies {
 /// The outcome of adding a turn, and the turn's task as it was created.
 pub(crate) type AddedTurn = (Placed, Option<Arc<Task>>);
 
+/// Extracts the outcome of the batch's new turn at `index`.
 pub(super) fn added_turn(
     result: &BatchResult,
-    place: usize,
-    task: TaskId,
+    index: usize,
+    task_id: TaskId,
 ) -> Result<AddedTurn, Refusal> {
-    let placed = result
+    let outcome = result
         .placed
-        .get(place)
+        .get(index)
         .ok_or(ErrorCode::Internal)?
         .clone()?;
-    Ok((
-        placed,
-        result
-            .jobs
-            .get(&task)
-            .and_then(|job| job.as_created.clone()),
-    ))
+    let created_task = result
+        .jobs
+        .get(&task_id)
+        .and_then(|job| job.as_created.clone());
+    Ok((outcome, created_task))
 }

@@ -1,5 +1,7 @@
-//! The commands that the store has left out of a batch, because another transaction keeps a lock
-//! that they need. They join each following batch, ahead of newer commands, so a task's events stay
+//! Retries the commands that the store has left out of a batch (one transaction over many queued
+//! tasks), because another transaction held a lock that they need.
+//!
+//! Deferred commands are added to later batches ahead of newer commands, so each task's events stay
 //! in order.
 
 use std::collections::{HashMap, HashSet};
@@ -13,10 +15,10 @@ use muster_protocol::tasks::lifecycle::event::Event;
 use super::command::{Command, Replies};
 use super::worker_table::WorkerTable;
 
-/// The pause before a batch that has nothing but deferred commands.
+/// The pause before a batch that contains only deferred commands.
 pub(super) const RETRY: Duration = Duration::from_millis(25);
-/// A command keeps a share that other callers need too. When enough wait to fill one, they are
-/// refused sooner.
+/// When this many commands are deferred, they time out sooner. Each of them holds a permit, and
+/// this many could use up all permits of one owner.
 const CROWDED: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]
@@ -33,7 +35,8 @@ impl Deferred {
             && Duration::from_millis(now_ms.saturating_sub(self.last_try_ms)) >= RETRY
     }
 
-    /// Takes the commands for `blocked` out of a batch's replies.
+    /// Saves the commands of the `blocked` tasks for a later batch, and removes their callers from
+    /// `replies`.
     pub fn keep(
         &mut self,
         batch: &Batch,
@@ -43,14 +46,19 @@ impl Deferred {
     ) {
         self.since_ms = blocked
             .iter()
-            .map(|task| (*task, self.since_ms.get(task).copied().unwrap_or(now_ms)))
+            .map(|task_id| {
+                (
+                    *task_id,
+                    self.since_ms.get(task_id).copied().unwrap_or(now_ms),
+                )
+            })
             .collect();
         self.last_try_ms = now_ms;
         if blocked.is_empty() {
             return;
         }
 
-        let new_job = |id: TaskId| {
+        let find_new_job = |id: TaskId| {
             batch
                 .new_jobs
                 .iter()
@@ -59,30 +67,40 @@ impl Deferred {
                 .map(Box::new)
         };
 
-        for ((task, event), reply) in batch.events.iter().zip(std::mem::take(&mut replies.events)) {
-            let command = match event.new_child().and_then(new_job) {
-                _ if !blocked.contains(task) => {
-                    replies.events.push(reply);
-                    continue;
-                }
-                // The sweeper finds these again, and must not wait for them meanwhile.
-                _ if matches!(event, Event::Tick | Event::HolderLost { .. }) => {
-                    reply.send(Err(ErrorCode::StoreUnavailable.into()));
-                    continue;
-                }
-                _ if reply.requester().is_none() && self.has_event(*task, event) => continue,
-                Some(child) => Command::AddChild(child, *task, event.clone(), reply),
-                None => Command::Apply(*task, event.clone(), reply),
+        for ((task_id, event), reply) in
+            batch.events.iter().zip(std::mem::take(&mut replies.events))
+        {
+            if !blocked.contains(task_id) {
+                replies.events.push(reply);
+                continue;
+            }
+
+            // The periodic sweeper sends these events. It will find the task again, and must not be
+            // blocked in the meantime.
+            if matches!(event, Event::Tick | Event::HolderLost { .. }) {
+                reply.send(Err(ErrorCode::StoreUnavailable.into()));
+                continue;
+            }
+
+            let is_redundant = reply.requester().is_none() && self.has_event(*task_id, event);
+            if is_redundant {
+                continue;
+            }
+
+            let command = match event.new_child().and_then(find_new_job) {
+                Some(child) => Command::AddChild(child, *task_id, event.clone(), reply),
+                None => Command::Apply(*task_id, event.clone(), reply),
             };
-            self.commands.push((*task, command));
+            self.commands.push((*task_id, command));
         }
 
-        for (task, reply) in replies
+        for (task_id, reply) in replies
             .tasks
-            .extract_if(.., |(task, _)| blocked.contains(task))
+            .extract_if(.., |(task_id, _)| blocked.contains(task_id))
         {
-            self.commands
-                .extend(new_job(task).map(|job| (task, Command::AddTask(job, reply))));
+            if let Some(job) = find_new_job(task_id) {
+                self.commands.push((task_id, Command::AddTask(job, reply)));
+            }
         }
 
         for (turn, reply) in batch
@@ -99,38 +117,43 @@ impl Deferred {
         }
     }
 
-    fn has_event(&self, task: TaskId, event: &Event) -> bool {
+    fn has_event(&self, task_id: TaskId, event: &Event) -> bool {
         self.commands.iter().any(|(id, command)| {
-            *id == task && matches!(command, Command::Apply(_, kept, _) if kept == event)
+            *id == task_id && matches!(command, Command::Apply(_, deferred_event, _) if deferred_event == event)
         })
     }
 
-    /// Adds the commands to a batch that is still empty. Those whose callers have waited for
-    /// `timeout_ms` are refused.
+    /// Moves the deferred commands into a batch that is still empty. A command whose caller has
+    /// waited for `timeout_ms` fails instead.
     pub fn move_to(
         &mut self,
         batch: &mut Batch,
         replies: &mut Replies,
         workers: &mut WorkerTable,
-        (now_ms, timeout_ms): (u64, u64),
+        now_ms: u64,
+        timeout_ms: u64,
     ) {
         let timeout_ms = if self.commands.len() >= CROWDED {
             timeout_ms / 4
         } else {
             timeout_ms
         };
-        let overdue: HashSet<TaskId> = self
+        let timed_out: HashSet<TaskId> = self
             .since_ms
             .extract_if(|_, since_ms| now_ms >= *since_ms + timeout_ms)
-            .map(|(task, _)| task)
+            .map(|(task_id, _)| task_id)
             .collect();
 
-        // The answer to this also undoes a refused call that was to end the claim.
-        overdue.iter().for_each(|task| workers.confirm(*task));
-        for (task, command) in self.commands.drain(..) {
-            batch.deferred.insert(task);
-            let refusal = overdue
-                .contains(&task)
+        // A request that times out may have been about to end its claim. Checking the claim against
+        // the store marks the claim as active again.
+        for task_id in &timed_out {
+            workers.confirm(*task_id);
+        }
+
+        for (task_id, command) in self.commands.drain(..) {
+            batch.deferred.insert(task_id);
+            let refusal = timed_out
+                .contains(&task_id)
                 .then(|| ErrorCode::StoreUnavailable.into());
             match (command, refusal) {
                 (Command::Apply(.., reply) | Command::AddChild(.., reply), Some(refusal))
@@ -141,17 +164,17 @@ impl Deferred {
                 (Command::AddTask(_, reply), Some(refusal)) => reply.send(Err(refusal)),
                 (Command::AddTurn(_, reply), Some(refusal)) => reply.send(Err(refusal)),
                 (Command::Apply(_, event, reply), _) => {
-                    workers.add_event(batch, task, event);
+                    workers.add_event(batch, task_id, event);
                     replies.events.push(reply);
                 }
                 (Command::AddChild(job, _, event, reply), _) => {
                     batch.new_jobs.push(*job);
-                    batch.events.push((task, event));
+                    batch.events.push((task_id, event));
                     replies.events.push(reply);
                 }
                 (Command::AddTask(job, reply), _) => {
                     batch.new_jobs.push(*job);
-                    replies.tasks.push((task, reply));
+                    replies.tasks.push((task_id, reply));
                 }
                 (Command::AddTurn(turn, reply), _) => {
                     batch.new_turns.push(*turn);

@@ -1,4 +1,9 @@
-//! The queues' actor: plans a batch from all pending commands, has the store apply it, and replies.
+//! The dispatcher is the actor that runs a node's queues. It collects all pending commands into a
+//! *batch*, has the store apply the batch in one transaction, and then replies to the callers and
+//! notifies the workers. Only one batch runs at a time.
+//!
+//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
+//! capability.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,15 +40,15 @@ const HEARTBEAT_MS: i64 = 2_000;
 pub(super) const DEAD_MS: i64 = 10_000;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(250);
 
-/// New jobs that wait for a batch. Each kind has its own room there, so that a burst of messages
-/// delays no task.
+/// The new jobs that wait for a batch. Each kind has a separate limit per batch, so that a burst of
+/// messages does not delay tasks.
 #[derive(Default)]
 struct Additions {
     tasks: VecDeque<(Job, Reply<bool>)>,
     children: VecDeque<(Job, TaskId, Event, Reply<Answered>)>,
     messages: VecDeque<(Vec<Job>, Reply<()>)>,
     turns: VecDeque<(NewTurn, Reply<AddedTurn>)>,
-    /// Those who wait for a batch to serve the allowances that are due.
+    /// The callers that wait for a batch to check the rules' limit counters that are due.
     sweeps: Vec<Reply<()>>,
 }
 
@@ -69,8 +74,8 @@ impl Additions {
             replies.events.push(reply);
         }
 
-        let most = batch.new_jobs.len() + BATCH_MAX;
-        while batch.new_jobs.len() < most
+        let max_job_count = batch.new_jobs.len() + BATCH_MAX;
+        while batch.new_jobs.len() < max_job_count
             && let Some((jobs, reply)) = self.messages.pop_front()
         {
             batch.new_jobs.extend(jobs);
@@ -96,7 +101,7 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// The child spec of the actor.
+    /// Returns the specification with which the supervisor starts this actor.
     #[must_use]
     pub(crate) fn child(queues: &Queues, listener: Arc<dyn BatchListener>) -> ChildSpec {
         worker::child(&Arc::new(Self {
@@ -110,7 +115,9 @@ impl Dispatcher {
 
     fn handle(&self, workers: &mut WorkerTable, command: Command, additions: &mut Additions) {
         match command {
-            Command::Apply(task, event, reply) => workers.events.push_back((task, event, reply)),
+            Command::Apply(task_id, event, reply) => {
+                workers.events.push_back((task_id, event, reply))
+            }
             Command::AddTask(job, reply) => additions.tasks.push_back((*job, reply)),
             Command::AddChild(job, parent, event, reply) => {
                 additions.children.push_back((*job, parent, event, reply))
@@ -118,12 +125,14 @@ impl Dispatcher {
             Command::AddTurn(turn, reply) => additions.turns.push_back((*turn, reply)),
             Command::AddMessages(jobs, reply) => additions.messages.push_back((jobs, reply)),
             Command::ServeDueAllowances(reply) => additions.sweeps.push(reply),
-            Command::Register(worker, registration) => workers.register(worker, registration),
-            Command::Ready(worker, demand) => workers.ready(worker, *demand),
+            Command::Register(worker_id, registration) => workers.register(worker_id, registration),
+            Command::Ready(worker_id, demand) => workers.ready(worker_id, *demand),
             Command::Refresh(candidates) => workers.refresh(&candidates),
-            Command::StopWaiting(worker) => workers.planner.finish(worker),
-            Command::Unregister(worker) => workers.unregister(worker, self.state.grace_until()),
-            Command::Refused(worker, why) => workers.note_refusal(worker, &why),
+            Command::StopWaiting(worker_id) => workers.planner.finish(worker_id),
+            Command::Unregister(worker_id) => {
+                workers.unregister(worker_id, self.state.grace_until())
+            }
+            Command::Refused(worker_id, reason) => workers.note_refusal(worker_id, &reason),
             Command::Hint(lane, position) => workers.planner.hint(lane, position),
             Command::Polled(lanes) => {
                 for (lane, position) in lanes {
@@ -133,9 +142,9 @@ impl Dispatcher {
                 }
             }
             Command::Changed(tasks) => {
-                for task in tasks {
-                    workers.renewals.remove(&task);
-                    workers.confirm(task);
+                for task_id in tasks {
+                    workers.renewals.remove(&task_id);
+                    workers.confirm(task_id);
                 }
             }
             Command::Missed => {
@@ -150,11 +159,16 @@ impl Dispatcher {
         }
     }
 
+    /// Handles the pending commands, and builds the next batch. Returns `None` if there is nothing
+    /// to do.
     fn plan(&self, additions: &mut Additions) -> Option<(Batch, Replies)> {
         let context = &self.state.context;
         let workers = &mut *self.state.workers.lock();
-        let has_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
-        if has_failed {
+
+        // If the previous batch failed, it may still have committed claims that this node does not
+        // know about.
+        let last_batch_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
+        if last_batch_failed {
             workers.replace_holder(new_id(&context.environment));
         }
 
@@ -163,18 +177,20 @@ impl Dispatcher {
         }
 
         let now = self.state.now();
-        workers.end_waits(has_failed, now);
-        let silent_ms = workers.heartbeat_at.map(|at| now.ms_since(at).abs());
-        if silent_ms.is_some_and(|ms| ms > DEAD_MS - HEARTBEAT_MS) {
-            // This node was paused, and others may have declared it dead.
+        workers.end_waits(last_batch_failed, now);
+
+        let heartbeat_age_ms = workers.heartbeat_at.map(|at| now.ms_since(at).abs());
+        if heartbeat_age_ms.is_some_and(|ms| ms > DEAD_MS - HEARTBEAT_MS) {
+            // This process was paused, so other nodes may have declared it dead and taken its
+            // claims.
             workers.confirm_all();
         }
 
-        let [chance] = context.environment.random();
+        let [jitter] = context.environment.random();
         let mut batch = Batch {
             now,
             serving: self.state.serving(),
-            chance,
+            chance: jitter,
             claims_max: self.state.settings.claims_per_agent_max,
             require_base_price: self.require_base_price,
             may_store_answers: context.upgrades.has_allowed(Feature::StepRecords),
@@ -193,25 +209,28 @@ impl Dispatcher {
                 &mut batch,
                 &mut replies,
                 workers,
-                (now_ms, context.limits.store_call_timeout_ms),
+                now_ms,
+                context.limits.store_call_timeout_ms,
             );
         }
-
         drop(deferred);
-        // Deferred events take no room, or one blocked tenant could fill every batch.
+
+        // Deferred events do not count against the limit. Otherwise, one blocked client could fill
+        // every batch.
         let events_max = batch.events.len() + BATCH_MAX;
         while batch.events.len() < events_max
-            && let Some((task, event, reply)) = workers.events.pop_front()
+            && let Some((task_id, event, reply)) = workers.events.pop_front()
         {
-            workers.add_event(&mut batch, task, event);
+            workers.add_event(&mut batch, task_id, event);
             replies.events.push(reply);
         }
 
         additions.move_to(&mut batch, &mut replies);
         workers.add_free_workers(&mut batch);
-        if (batch.has_work() || !workers.held.is_empty())
-            && silent_ms.is_none_or(|ms| ms >= HEARTBEAT_MS)
-        {
+
+        let has_claims_or_work = batch.has_work() || !workers.held.is_empty();
+        let is_heartbeat_due = heartbeat_age_ms.is_none_or(|ms| ms >= HEARTBEAT_MS);
+        if has_claims_or_work && is_heartbeat_due {
             batch.heartbeat = Some(Heartbeat {
                 holder: workers.holder,
                 node: context.cluster.me().name.clone(),
@@ -224,11 +243,11 @@ impl Dispatcher {
         is_needed.then_some((batch, replies))
     }
 
-    /// Replies to a committed batch. Returns the jobs whose notifications are still to be
+    /// Sends the replies of a committed batch. Returns the jobs whose notifications have yet to be
     /// published.
     ///
-    /// The order matters: a stream learns of a claim before the worker does, a client
-    /// learns of a task before its claim, and a worker gets its answers before its next task.
+    /// The order matters. A stream must learn of a claim before the worker does, a client must
+    /// learn of a task before its claim, and a worker must get its replies before its next task.
     fn committed(&self, batch: &Batch, replies: Replies, mut result: BatchResult) -> Vec<Arc<Job>> {
         let grace_until = self.state.grace_until();
         let worker_events = self
@@ -238,45 +257,45 @@ impl Dispatcher {
             .record_claims(batch, &result, grace_until);
 
         self.hints.committed(&result);
-        for (task, reply) in replies.tasks {
-            reply.send(
-                result
-                    .rejected
-                    .remove(&task)
-                    .map_or(Ok(!result.repeated.contains(&task)), Err),
-            );
+        for (task_id, reply) in replies.tasks {
+            let task_result = match result.rejected.remove(&task_id) {
+                Some(refusal) => Err(refusal),
+                None => Ok(!result.repeated.contains(&task_id)),
+            };
+            reply.send(task_result);
         }
 
-        replies
-            .commits
-            .into_iter()
-            .for_each(|reply| reply.send(Ok(())));
+        for reply in replies.commits {
+            reply.send(Ok(()));
+        }
 
-        for (place, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
-            reply.send(added_turn(&result, place, turn.job.id));
+        for (index, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
+            reply.send(added_turn(&result, index, turn.job.id));
         }
 
         self.notifier.notify_conversations(&result);
-        let (later, now): (Vec<_>, _) = result
+        let (notify_later, notify_now): (Vec<_>, _) = result
             .jobs
             .values()
             .cloned()
             .partition(|job| Notifier::can_wait(job));
-        self.notifier.notify(&now);
+        self.notifier.notify(&notify_now);
 
-        let answers = std::mem::take(&mut result.answers);
-        for (((task, _), reply), answer) in batch.events.iter().zip(replies.events).zip(answers) {
-            let job = result.jobs.get(task).cloned().ok_or(ErrorCode::NotFound);
-            reply.send(answer.and_then(|attempt| Ok((job?, attempt))));
+        let event_results = std::mem::take(&mut result.answers);
+        for (((task_id, _), reply), event_result) in
+            batch.events.iter().zip(replies.events).zip(event_results)
+        {
+            let job = result.jobs.get(task_id).cloned().ok_or(ErrorCode::NotFound);
+            reply.send(event_result.and_then(|attempt| Ok((job?, attempt))));
         }
 
         let mut workers = self.state.workers.lock();
-        for (worker, event) in worker_events {
-            workers.notify(worker, event);
+        for (worker_id, event) in worker_events {
+            workers.notify(worker_id, event);
         }
 
         workers.finish_batch(batch, &result, grace_until);
-        later
+        notify_later
     }
 
     async fn failed(&self, batch: &Batch, replies: Replies) {
@@ -286,12 +305,14 @@ impl Dispatcher {
             replies.tasks.into_iter().map(|(_, reply)| reply).collect(),
             &refusal,
         );
-
         Reply::refuse_all(replies.commits, &refusal);
         Reply::refuse_all(replies.turns, &refusal);
+
         tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+
+        // The transaction may have committed despite the error.
         self.hints
-            .may_have_changed(batch.events.iter().map(|(task, _)| *task));
+            .may_have_changed(batch.events.iter().map(|(task_id, _)| *task_id));
     }
 }
 
@@ -304,12 +325,13 @@ impl Worker for Dispatcher {
 
     async fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, _wake: Wake) {
         let mut additions = Additions::default();
-        let mut notifying = JoinSet::new();
+        let mut pending_notifications = JoinSet::new();
         while let Some((batch, mut replies)) = self.plan(&mut additions) {
             let mut batch = Arc::new(batch);
             self.state.context.metrics.work_rounds.inc();
             let result = self.state.context.store.apply_batch(batch.clone()).await;
             self.state.note_store(result.is_ok());
+
             match result {
                 Ok(result) => {
                     if !(batch.deferred.is_empty() && result.deferred.is_empty()) {
@@ -325,10 +347,10 @@ impl Worker for Dispatcher {
 
                     // A batch's notifications overlap the next transaction, but finish before the
                     // next batch's notifications begin.
-                    notifying.join_next().await;
+                    pending_notifications.join_next().await;
                     let jobs = self.committed(&batch, replies, result);
                     let notifier = self.notifier.clone();
-                    notifying.spawn(async move { notifier.notify(&jobs) });
+                    pending_notifications.spawn(async move { notifier.notify(&jobs) });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot write the task queues to the store");
@@ -337,6 +359,6 @@ impl Worker for Dispatcher {
             }
         }
 
-        notifying.join_next().await;
+        pending_notifications.join_next().await;
     }
 }

@@ -1,5 +1,9 @@
-//! Groups at `/v1` whose members have slots. Every node knows them all, so messages are queued even
-//! while no member is connected.
+//! Queues realtime messages for consumer groups. A consumer group is a set of subscribers of a
+//! realtime channel (`/v1`), only one of which should process each message. Each group has its own
+//! queue, called a *lane*.
+//!
+//! Every node knows all groups, so a group's messages are queued even while none of its members is
+//! connected.
 
 use std::sync::Arc;
 
@@ -23,16 +27,17 @@ use crate::runtime;
 use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 
-/// Bytes of messages that wait for the store.
+/// The maximum total size of the messages that wait to be stored.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const GROUPS_PER_APP_MAX: usize = 10_000;
-/// Each group stores its own copy of every message.
+/// This limit is low, because each group stores its own copy of every message.
 const GROUPS_PER_CHANNEL_MAX: usize = 32;
 /// How often a group's use is recorded in the store.
 const NOTE_EVERY_MS: i64 = 60_000;
-/// A group unused for this long counts as abandoned.
+/// A group that has not been used for this long counts as abandoned.
 const LEFT_MS: i64 = 300_000;
-/// Overlap between incremental reads; exceeds clock skew plus transaction time.
+/// The overlap between two incremental reads of the groups. It must exceed the clock skew plus the
+/// duration of a transaction.
 const LOOK_BACK_MS: i64 = 60_000;
 
 pub(crate) struct Groups {
@@ -45,12 +50,12 @@ pub(crate) struct Groups {
 
 impl Groups {
     pub(super) fn new(state: &Arc<QueueState>, hints: &Arc<Hints>, quota: &Arc<Quota>) -> Self {
-        let shares = Shares::new(MESSAGE_BYTES_MAX);
+        let byte_permits = Shares::new(MESSAGE_BYTES_MAX);
         Self {
             state: state.clone(),
             hints: hints.clone(),
             quota: quota.clone(),
-            shares,
+            shares: byte_permits,
             read_at: Mutex::default(),
         }
     }
@@ -63,13 +68,10 @@ impl Groups {
             .read_at
             .lock()
             .map_or(oldest, |at| at.plus_ms(-LOOK_BACK_MS));
-        self.state
-            .context
-            .store
-            .groups_since(since)
-            .await?
-            .into_iter()
-            .for_each(|group| self.hints.note_group(group));
+
+        for group in self.state.context.store.groups_since(since).await? {
+            self.hints.note_group(group);
+        }
 
         *self.read_at.lock() = Some(now);
         self.hints.groups.write().retain(|_, groups| {
@@ -89,18 +91,17 @@ impl Groups {
         let channel = channel_id(app, channel);
         let used_at = self.state.now();
         let lane = id_of(&[&channel, group.as_bytes()]);
-        let known = self
-            .hints
-            .groups
-            .read()
-            .get(&channel)
-            .map(|groups| (groups.get(&lane).copied(), groups.len()));
-        match known {
-            Some((Some(noted_at), _)) if used_at.ms_since(noted_at) < NOTE_EVERY_MS => {
-                return Ok(lane);
+
+        if let Some(channel_groups) = self.hints.groups.read().get(&channel) {
+            match channel_groups.get(&lane) {
+                Some(recorded_at) if used_at.ms_since(*recorded_at) < NOTE_EVERY_MS => {
+                    return Ok(lane);
+                }
+                None if channel_groups.len() >= GROUPS_PER_CHANNEL_MAX => {
+                    return Err(Problem::TooManyGroups);
+                }
+                _ => {}
             }
-            Some((None, GROUPS_PER_CHANNEL_MAX..)) => return Err(Problem::TooManyGroups),
-            _ => {}
         }
 
         let group = WorkGroup {
@@ -117,19 +118,21 @@ impl Groups {
                 StoreError::LimitReached => Problem::TooManyGroups,
                 _ => Problem::BackendError,
             })?;
+
         self.hints.group_used(group);
         Ok(lane)
     }
 
-    /// The copies of a message for the groups of its channel.
+    /// Returns one copy of a message for each group of its channel, and counts the copies against
+    /// the app's quota.
     pub(crate) fn copies(
         &self,
         app: AppId,
         channel: &str,
-        said: impl FnOnce() -> Json,
+        build_payload: impl FnOnce() -> Json,
     ) -> Result<Vec<GroupMessage>, Problem> {
-        let known = self.hints.groups.read();
-        let Some(groups) = known.get(&channel_id(app, channel)) else {
+        let groups_by_channel = self.hints.groups.read();
+        let Some(groups) = groups_by_channel.get(&channel_id(app, channel)) else {
             return Ok(Vec::new());
         };
 
@@ -139,48 +142,49 @@ impl Groups {
             runtime::spawn(async move { quota.recount(owner).await });
         }
 
-        // An abandoned group must not fill the quota that the app's other groups share.
-        let is_tight = self.quota.is_half_full(owner);
+        // Once half of the quota is used, abandoned groups get no more copies. They must not fill
+        // the quota that the app's other groups share.
+        let is_quota_tight = self.quota.is_half_full(owner);
         let now = self.state.now();
-        let served = groups
+        let receiving_groups = groups
             .iter()
-            .filter(|(_, used_at)| !is_tight || now.ms_since(**used_at) < LEFT_MS);
-        let lanes: Vec<Lane> = served.map(|(lane, _)| *lane).collect();
+            .filter(|(_, used_at)| !is_quota_tight || now.ms_since(**used_at) < LEFT_MS);
+        let lanes: Vec<Lane> = receiving_groups.map(|(lane, _)| *lane).collect();
         if !lanes.is_empty() && !self.quota.try_add(owner, lanes.len() as u64) {
             return Err(Problem::QueueFull);
         }
 
-        let said = said();
-        let id = || TaskId::new(now, self.state.context.environment.id_entropy());
+        let payload = build_payload();
+        let new_id = || TaskId::new(now, self.state.context.environment.id_entropy());
         Ok(lanes
             .iter()
             .map(|lane| GroupMessage {
-                id: id(),
+                id: new_id(),
                 app,
                 lane: *lane,
-                said: said.clone(),
+                said: payload.clone(),
                 now,
             })
             .collect())
     }
 
-    /// Enqueues the copies, in call order.
+    /// Queues the copies of a message. Messages are queued in the order of the calls.
     pub(crate) fn queue(
         &self,
         app: AppId,
         copies: Vec<GroupMessage>,
-        then: impl FnOnce(Result<(), Refusal>) + Send + 'static,
+        on_result: impl FnOnce(Result<(), Refusal>) + Send + 'static,
     ) {
         let bytes = copies
             .iter()
             .map(|copy| copy.said.as_bytes().len().max(1024))
             .sum();
         match self.shares.try_take(app, bytes) {
-            Some(share) => self.state.send(Command::AddMessages(
+            Some(permit) => self.state.send(Command::AddMessages(
                 copies.iter().map(GroupMessage::job).collect(),
-                Reply::new(then).holding(share),
+                Reply::new(on_result).holding(permit),
             )),
-            None => then(Err(ErrorCode::Overloaded.into())),
+            None => on_result(Err(ErrorCode::Overloaded.into())),
         }
     }
 }

@@ -1,5 +1,11 @@
-//! Tells this node and the others about new or changed work. A lost hint is recovered from the
-//! store, a second later or when a link is reset.
+//! Notifies this node and the other nodes about new or changed queue work.
+//!
+//! These notifications are called *hints*, because they only save time. If one is lost, the node
+//! finds the change in the store, either at its next poll a second later or when its link to the
+//! other node is reset.
+//!
+//! A *lane* is one queue of tasks that need the same capability. A *batch* is one transaction over
+//! many queued tasks.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -28,11 +34,13 @@ const EVENT: &str = "hints";
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Message {
+    /// The lanes that have new work, each with the lowest new position.
     queued: Vec<(Lane, i64)>,
-    /// Work whose claim or record has changed, with its provider if that is known.
+    /// The tasks whose claim or record has changed, each with its provider if that is known.
     changed: Vec<(TaskId, Option<AgentId>)>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     erased: Vec<TaskId>,
+    /// The agents whose record or teams have changed.
     agents: Vec<AgentId>,
     groups: Vec<WorkGroup>,
 }
@@ -42,7 +50,7 @@ pub struct Hints {
     streams: Streams,
     subscription: OnceLock<Subscription>,
     pub(super) lanes_to_offer: LanesToOffer,
-    /// The groups of each channel, and when each last had a member.
+    /// The consumer groups of each realtime channel, and when each group last had a member.
     pub(super) groups: RwLock<HashMap<ChannelId, HashMap<Lane, Timestamp>>>,
 }
 
@@ -51,11 +59,13 @@ impl Listener for Hints {
         let Ok(message) = payload.parse::<Message>() else {
             return;
         };
+
         if !message.changed.is_empty() {
             self.state.send(Command::Changed(
                 message.changed.iter().map(|(task, _)| *task).collect(),
             ));
         }
+
         self.handle(message);
     }
 }
@@ -72,15 +82,18 @@ impl Hints {
     }
 
     pub(super) async fn subscribe(self: &Arc<Self>) {
-        if !self.state.context.cluster.is_alone() {
-            let _once = self.subscription.set(
-                self.state
-                    .context
-                    .pubsub
-                    .listen(TOPIC, 0, self.clone())
-                    .await,
-            );
+        if self.state.context.cluster.is_alone() {
+            return;
         }
+
+        let subscription = self
+            .state
+            .context
+            .pubsub
+            .listen(TOPIC, 0, self.clone())
+            .await;
+        // This function is called only once, so the cell is still empty.
+        let _ = self.subscription.set(subscription);
     }
 
     fn handle(&self, message: Message) {
@@ -96,25 +109,22 @@ impl Hints {
         }
 
         if !message.erased.is_empty() {
-            let _unheard = self
-                .state
-                .context
-                .erased
-                .send(message.erased.iter().map(|task| *task.as_bytes()).collect());
+            let erased_ids = message.erased.iter().map(|task| *task.as_bytes()).collect();
+            // Sending fails only if there is no receiver.
+            let _ = self.state.context.erased.send(erased_ids);
         }
 
-        message
-            .erased
-            .into_iter()
-            .for_each(|task| self.streams.erased(task));
+        for task in message.erased {
+            self.streams.erased(task);
+        }
+
         if !message.agents.is_empty() {
             self.state.changed_agents.lock().extend(message.agents);
         }
 
-        message
-            .groups
-            .into_iter()
-            .for_each(|group| self.note_group(group));
+        for group in message.groups {
+            self.note_group(group);
+        }
     }
 
     pub(super) fn note_group(&self, group: WorkGroup) {
@@ -139,10 +149,11 @@ impl Hints {
         self.handle(message);
     }
 
-    /// Announces what a batch has changed. This node's streams get the records, and so read nothing
-    /// back.
+    /// Announces the changes of a committed batch. This node's streams receive the new task records
+    /// directly, so they do not have to read them from the store.
     pub(super) fn committed(&self, result: &BatchResult) {
         self.state.note_due(result.allowance_due_at);
+
         let mut changed = Vec::new();
         for job in result
             .jobs
@@ -152,7 +163,7 @@ impl Hints {
             if let Some(task) = job.task() {
                 self.streams.updated(task, job.last_seq);
             }
-            // No other node has an earlier record of a new task.
+            // Other nodes cannot have cached a task that is new.
             if job.as_created.is_none() {
                 changed.push((job.id, job.task().map(|task| task.provider)));
             }
@@ -168,14 +179,15 @@ impl Hints {
             ..Message::default()
         };
         self.send_to_other_nodes(&message);
+        // This node's streams have already been updated above.
         self.handle(Message {
             changed: Vec::new(),
             ..message
         });
     }
 
-    /// Announces a change to an agent's record or teams, which affects the work it may claim or
-    /// keep.
+    /// Announces a change to an agent's record or teams, which affects the tasks that the agent may
+    /// claim or keep.
     pub fn agent_changed(&self, agent: AgentId) {
         self.broadcast(Message {
             agents: vec![agent],
@@ -191,7 +203,8 @@ impl Hints {
         });
     }
 
-    /// Announces the tasks of trigger handlers, which were stored outside a batch.
+    /// Announces new tasks that the server has created for messages, offers or votes. These tasks
+    /// are stored outside a batch.
     pub(crate) fn triggered(&self, lanes: impl IntoIterator<Item = Lane>) {
         let lanes: HashSet<Lane> = lanes.into_iter().collect();
         if !lanes.is_empty() {
@@ -202,12 +215,13 @@ impl Hints {
         }
     }
 
-    /// Announces to an agent's pool that a task names the agent.
+    /// Notifies an agent's workers that a new task is addressed to the agent.
     pub(crate) fn provider_named(&self, agent: AgentId) {
         self.queued(*agent.as_bytes(), START.0);
     }
 
-    /// Announces that these tasks may have changed, as after a transaction with an unknown outcome.
+    /// Announces that these tasks may have changed, for example after a transaction whose outcome
+    /// is unknown.
     pub(crate) fn may_have_changed(&self, tasks: impl IntoIterator<Item = TaskId>) {
         let changed = tasks.into_iter().map(|task| (task, None)).collect();
         self.broadcast(Message {
@@ -216,7 +230,7 @@ impl Hints {
         });
     }
 
-    /// Has all nodes forget the content of these tasks.
+    /// Makes all nodes drop the cached content of these erased tasks.
     pub(crate) fn erased(&self, erased: Vec<TaskId>) {
         if !erased.is_empty() {
             self.broadcast(Message {
@@ -233,7 +247,7 @@ impl Hints {
         });
     }
 
-    /// Called when hints from other nodes may have been lost.
+    /// Handles the possible loss of hints from other nodes.
     pub fn missed(&self) {
         self.state.send(Command::Missed);
     }

@@ -1,19 +1,22 @@
-//! Work queues on one node. No node owns a queue; the state machine decides under the store's row
-//! locks.
+//! Runs the work queues on one node. No node owns a queue. Any node may change any task, because
+//! the task's state machine runs under the store's row locks.
 //!
-//! One actor, the [`Dispatcher`], runs *batches*. A batch is one transaction: everything the node's
-//! workers reported since the last, claims for all free slots, and new tasks. Task, timeline and
-//! money change together. Nodes send each other [`Hints`] about new or changed work, and the
-//! [`Sweeper`] also polls every second. Deadlines use cluster time, not the database's.
+//! One actor, the [`Dispatcher`], groups the work into *batches*. A batch is one transaction that
+//! contains the workers' requests since the previous batch, claims for all free slots, and new
+//! tasks. A task, its timeline and its payments therefore change together. Nodes send each other
+//! [`Hints`] about new or changed work, and the [`Sweeper`] also polls every second in case a hint
+//! is lost. Deadlines use the cluster's clock, and not the database's.
 //!
-//! A claim held by a socket refers to its node's row in `holders`, and its inactivity timer runs in
-//! memory, so renewing writes nothing. A node has the store confirm its claims after a reported
-//! change, a pause or a lost link. After a transaction with an unknown outcome it takes a new row,
-//! so anything it claimed unknowingly belongs to a dead holder and is recovered.
+//! Each node writes a heartbeat to its row in the table `holders`. The claim of a worker on a
+//! socket refers to that row, and the claim's inactivity timer runs in memory, so renewing the
+//! claim needs no write. A node checks its claims against the store after another node reports a
+//! change, after a pause, and after a lost connection. If the outcome of a transaction is unknown,
+//! the node switches to a new row. Any claims that it has made unknowingly then refer to a row
+//! without a heartbeat, and are recovered like those of a dead node.
 //!
-//! A task that names its provider and has no queue terms gets no row in `work` until a pool claims
-//! it, which also covers tasks created by older nodes. It writes no extra row, but each such task
-//! sends a hint to all nodes.
+//! A *direct task* names its provider and has no queue options. It gets no row in the table `work`
+//! until one of the provider's workers claims it. This saves a write, and also works for tasks that
+//! nodes of older releases created. In exchange, each such task sends a hint to all nodes.
 
 mod caller;
 mod calls;
@@ -62,7 +65,7 @@ pub use self::sweeper::Sweeper;
 pub use self::worker_table::WorkerEvent;
 pub use self::workers::{WorkSource, WorkerHandle, Workers};
 
-/// What other services use of the queues.
+/// The parts of a node's queues that other services use.
 pub struct Queues {
     state: Arc<QueueState>,
     require_base_price: bool,
@@ -88,6 +91,7 @@ impl Queues {
         let calls = Arc::new(Calls::new(&state, streams));
         let hints = Arc::new(Hints::new(&state, streams));
         streams.serve(Arc::<Calls>::downgrade(&calls));
+
         Arc::new(Self {
             workers: Workers::new(&state, &calls),
             stats: Stats::new(&state, online),
@@ -120,7 +124,7 @@ impl Queues {
         })
     }
 
-    /// Subscribes to other nodes' hints and loads the groups.
+    /// Subscribes to the hints of other nodes, and loads the realtime consumer groups.
     pub async fn join_nodes(&self) {
         self.hints.subscribe().await;
         if let Err(error) = self.groups.refresh().await {
@@ -128,12 +132,12 @@ impl Queues {
         }
     }
 
-    /// Has the sweeper look for due work at once.
+    /// Wakes the sweeper, so that it looks for due work immediately.
     pub(crate) fn sweep_soon(&self) {
         self.state.due_soon.notify_one();
     }
 
-    /// From now on this node lets no claim expire.
+    /// Stops this node from expiring claims, because the node is shutting down.
     pub fn drain(&self) {
         self.state.uptime.lock().drain();
     }

@@ -1,5 +1,5 @@
-//! Acts on a committed batch: updates this node's timers and counters, and passes each change to
-//! the [`BatchListener`].
+//! Follows up on a committed batch (one transaction over many queued tasks). It updates this node's
+//! timers, metrics and quotas, and passes each change to the [`BatchListener`].
 
 use std::sync::Arc;
 
@@ -18,18 +18,21 @@ use super::quota::Quota;
 use super::state::QueueState;
 use crate::runtime::reply::Reply;
 
-/// The payload of `task.revoked`.
+/// Builds the payload of the event `task.revoked`.
 #[must_use]
-pub fn revoked(task: TaskId, attempt: u32, reason: Reason) -> Json {
-    Json::of(&json!({ "task_id": task, "attempt": attempt, "reason": reason }))
+pub fn revoked(task_id: TaskId, attempt: u32, reason: Reason) -> Json {
+    Json::of(&json!({ "task_id": task_id, "attempt": attempt, "reason": reason }))
 }
 
-/// What a new task is counted as, if only its batch knows whether it was added.
+/// Returns the metric label of a new task whose creation is announced here. For these kinds of
+/// task, only the batch knows whether the task was added. Returns `None` for other tasks, which
+/// their submitter announces.
 fn kind_of_addition(task: &Task) -> Option<&'static str> {
     let is_retry = task
         .queue
         .as_ref()
         .is_some_and(|record| record.retry_of.is_some());
+
     if task.parent().is_some() {
         Some("child")
     } else if task.turn_of().is_some() {
@@ -41,11 +44,11 @@ fn kind_of_addition(task: &Task) -> Option<&'static str> {
     }
 }
 
-/// Hears what a batch has committed. The task services implement it, so the queues need not depend
-/// on them.
+/// Receives the changes that a batch has committed. The task services implement this trait, so that
+/// the queues do not depend on those services.
 pub(crate) trait BatchListener: Send + Sync {
     fn conversations_changed(&self, changes: &ConversationChanges);
-    /// The batch has added a turn, a child, a cleanup or a scheduled task.
+    /// Called when the batch has added a turn, a child, a cleanup or a scheduled task.
     fn created(&self, task: &Task);
     fn changed(&self, job: &Job, task: &Task, effect: &Effect);
     fn charged(&self, task: &Task, paid: Paid);
@@ -63,8 +66,8 @@ impl Notifier {
         self.listener.conversations_changed(&result.conversations);
     }
 
-    /// Whether a job was only claimed or ended. Other notifications must precede the batch's
-    /// replies.
+    /// Returns whether a job's notifications may be sent after the batch's replies. This is the
+    /// case if the job was only claimed or ended.
     pub fn can_wait(job: &Job) -> bool {
         job.effects.iter().all(|effect| {
             matches!(
@@ -79,12 +82,11 @@ impl Notifier {
         for job in jobs {
             state.note_due(job.work.due_at());
             if job.work.cancellation.is_some() {
-                // The sweeper would find it too, a moment later.
+                // The tick ends the cancelled task. The periodic sweeper would do so too, but a
+                // little later.
                 state.send(Command::Apply(job.id, WorkEvent::Tick, Reply::NOBODY));
             }
 
-            // Only the batch knows whether a turn, a child or a schedule's task was added.
-            // Submitters announce the others.
             if let Some(task) = job.as_created.as_ref()
                 && let Some(kind) = kind_of_addition(task)
             {
@@ -93,24 +95,24 @@ impl Notifier {
                 self.listener.created(task);
             }
 
-            for (task, paid) in job
-                .charges
-                .iter()
-                .filter_map(|entry| job.task().zip(entry.paid()))
-            {
-                self.listener.charged(task, paid);
+            for charge in &job.charges {
+                if let Some(task) = job.task()
+                    && let Some(paid) = charge.paid()
+                {
+                    self.listener.charged(task, paid);
+                }
             }
 
             for effect in &job.effects {
                 match effect {
                     Effect::Claimed(_) => state.count("claimed"),
                     Effect::Requeued(..) => state.count("requeued"),
-                    Effect::Ended(ending, _) => state.count(ending.status.as_str()),
+                    Effect::Ended(outcome, _) => state.count(outcome.status.as_str()),
                     Effect::Parked(_) => state.count("parked"),
                     Effect::Woken => state.count("woken"),
                     Effect::Limited(_) => state.count("held"),
                     Effect::Asked(questions, _)
-                        if questions.iter().all(|asked| asked.task_id.is_none()) =>
+                        if questions.iter().all(|question| question.task_id.is_none()) =>
                     {
                         state.count("asked")
                     }
@@ -125,9 +127,9 @@ impl Notifier {
                     _ => {}
                 }
 
-                job.task()
-                    .into_iter()
-                    .for_each(|task| self.notify_effect(job, task, effect));
+                if let Some(task) = job.task() {
+                    self.notify_effect(job, task, effect);
+                }
             }
         }
     }
@@ -135,8 +137,8 @@ impl Notifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &Effect) {
         self.listener.changed(job, task, effect);
         match effect {
-            // A claim does not lock the parent. If this signal is lost, the parent only relays the
-            // child's output later.
+            // A claim does not lock the parent, so the parent is woken in a later batch. If this
+            // signal is lost, the parent merely relays the child's output later.
             Effect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
                 if let Some(parent) = task.parent() {
                     self.state.send(Command::Apply(
@@ -146,12 +148,13 @@ impl Notifier {
                     ));
                 }
             }
-            // The end of a hiring publishes its provider's reputation at once.
+            // The provider's new reputation must be published. For a hired task, that has already
+            // happened.
             Effect::Ended(..) if task.hiring.is_none() => {
-                _ = self.state.rated_agents.lock().insert(task.provider)
+                self.state.rated_agents.lock().insert(task.provider);
             }
-            // A named task may have joined its queue without being admitted, and a cleanup always
-            // has.
+            // A task that names its provider may not have been counted against the quota, and a
+            // cleanup never is, so neither is subtracted.
             Effect::Settle if !job.work.policy.is_named && task.cleanup().is_none() => {
                 self.quota.remove(position::quota_key(task))
             }

@@ -1,10 +1,15 @@
-//! Tasks that no free slot has taken are offered to agents that are online and have no pool. One
-//! node does that for all.
+//! Sends `task.offered` for the queued tasks that no worker has claimed. Offers go to online agents
+//! that claim tasks one by one, instead of running a pool of workers with free slots. One node
+//! sends the offers for the entire cluster.
+//!
+//! A *lane* is one queue of tasks that need the same capability.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::Availability;
 use muster_protocol::base::error_code::Refusal;
@@ -25,27 +30,30 @@ use crate::presence::online::Online;
 use crate::runtime::failure_log::FailureLog;
 use crate::runtime::rate_limits::Buckets;
 
-/// Agents per batch of offers, and the delay before the next batch.
+/// The maximum number of agents to which a task is offered in one round.
 const AGENTS_AT_ONCE: usize = 8;
+/// The delay before a task is offered to more agents.
 const AGAIN_MS: u64 = 2_000;
-/// How long free slots have the first pick.
+/// How long pools of workers have to claim a task before it is offered.
 const SLOTS_FIRST_MS: u64 = 100;
 const LANES_AT_ONCE: usize = 64;
-/// Tasks at the front of a lane that are offered.
+/// The number of tasks at the front of a lane that are offered.
 const FRONT: usize = 32;
-/// Candidate agents loaded per offer.
+/// The maximum number of agents that are read from the store for one round of offers.
 const READ_MAX: usize = 64;
-/// How long a task's past offers are remembered after it was last seen at the front.
+/// How long a task's past offers are remembered after the task was last seen at the front of its
+/// lane.
 const REMEMBERED_MS: u64 = 600_000;
 
-/// The subtopic that marks an agent's pool sockets; nothing is published on it.
+/// Returns the topic to which the sockets of an agent's worker pool subscribe. Nothing is published
+/// on it. Its subscriptions only show other nodes that the pool exists.
 #[must_use]
 pub fn pool_topic(agent: AgentId) -> String {
     part(&agent_topic(agent), "pool")
 }
 
-/// The subtopic that marks an agent's sockets for a version of a capability; nothing is published
-/// on it.
+/// Returns the topic that shows that an agent has a worker for one version of a capability. Nothing
+/// is published on it.
 #[must_use]
 pub fn version_topic(agent: AgentId, capability: &str, version: u32) -> String {
     part(
@@ -54,7 +62,7 @@ pub fn version_topic(agent: AgentId, capability: &str, version: u32) -> String {
     )
 }
 
-/// Lanes in which work was queued since the last offers.
+/// The lanes in which tasks have been queued since the last round of offers.
 #[derive(Default)]
 pub(super) struct LanesToOffer {
     lanes: Mutex<HashSet<Lane>>,
@@ -70,8 +78,16 @@ impl LanesToOffer {
     }
 }
 
-/// By task and attempt: the agents that got an offer, and when the next offers are due.
-type Offered = HashMap<(TaskId, u32), (HashSet<AgentId>, u64)>;
+/// The offers that were made for one attempt of a task.
+#[derive(Default)]
+struct OfferHistory {
+    /// The agents that got an offer, or that were found to be ineligible.
+    agents: HashSet<AgentId>,
+    next_round_ms: u64,
+}
+
+/// The past offers, by task id and attempt number.
+type Offered = HashMap<(TaskId, u32), OfferHistory>;
 
 pub(super) struct Offers {
     queues: Arc<Queues>,
@@ -94,67 +110,74 @@ impl Offers {
         }
     }
 
-    /// Makes offers until the future is dropped.
+    /// Sends offers until the future is dropped. Each round covers the lanes that have new tasks. A
+    /// periodic walk through all lanes, one page at a time, covers the older tasks.
     pub async fn run(&self) {
-        let hinted = &self.queues.hints.lanes_to_offer;
-        let walking = FailureLog::new("lanes to offer");
-        let offering = FailureLog::new("offers");
-        let mut offered = Offered::new();
-        let mut after = Lane::default();
-        let mut walk_at_ms = 0_u64;
+        let new_work = &self.queues.hints.lanes_to_offer;
+        let walk_failures = FailureLog::new("lanes to offer");
+        let offer_failures = FailureLog::new("offers");
+        let mut past_offers = Offered::new();
+        let mut walk_cursor = Lane::default();
+        let mut next_walk_ms = 0_u64;
+
         loop {
             let until_walk =
-                Duration::from_millis(walk_at_ms.saturating_sub(self.state.monotonic_ms()));
-            let _quiet = tokio::time::timeout(until_walk, hinted.wake.notified()).await;
-            let mut lanes = std::mem::take(&mut *hinted.lanes.lock());
+                Duration::from_millis(next_walk_ms.saturating_sub(self.state.monotonic_ms()));
+            // The round starts when a lane gets a new task, or when the next walk is due.
+            let _ = tokio::time::timeout(until_walk, new_work.wake.notified()).await;
+            let mut lanes = std::mem::take(&mut *new_work.lanes.lock());
             tokio::time::sleep(Duration::from_millis(SLOTS_FIRST_MS)).await;
+
             let now_ms = self.state.monotonic_ms();
-            let walks = now_ms >= walk_at_ms;
-            if walks {
-                walk_at_ms = now_ms + AGAIN_MS;
-                offered.retain(|_, (_, next_ms)| now_ms < *next_ms + REMEMBERED_MS);
+            let is_walk_due = now_ms >= next_walk_ms;
+            if is_walk_due {
+                next_walk_ms = now_ms + AGAIN_MS;
+                past_offers.retain(|_, history| now_ms < history.next_round_ms + REMEMBERED_MS);
             }
 
             if !self.online.is_first_of_nodes() {
                 continue;
             }
 
-            if walks {
-                let found = self
+            if is_walk_due {
+                let page = self
                     .state
                     .context
                     .store
-                    .lanes_after(after, LANES_AT_ONCE)
+                    .lanes_after(walk_cursor, LANES_AT_ONCE)
                     .await;
-                let found = walking.note(found).unwrap_or_default();
-                after = found.get(LANES_AT_ONCE - 1).copied().unwrap_or_default();
-                lanes.extend(found);
+                let page = walk_failures.note(page).unwrap_or_default();
+                walk_cursor = page.get(LANES_AT_ONCE - 1).copied().unwrap_or_default();
+                lanes.extend(page);
             }
 
             for lane in lanes {
-                if offering
-                    .note(self.offer_front(lane, &mut offered, now_ms).await)
-                    .is_none()
-                {
+                let result = self.offer_front(lane, &mut past_offers, now_ms).await;
+                if offer_failures.note(result).is_none() {
                     break;
                 }
             }
 
-            // Spend about a twentieth of the time on offers, whatever the backlog.
+            // This pause limits offers to about a twentieth of the time, however large the backlog
+            // is.
             let took_ms = self.state.monotonic_ms() - now_ms;
             tokio::time::sleep(Duration::from_millis((20 * took_ms).min(5 * AGAIN_MS))).await;
         }
     }
 
+    /// Offers the tasks at the front of a lane to agents that have not had an offer for them yet.
     async fn offer_front(
         &self,
         lane: Lane,
-        offered: &mut Offered,
+        past_offers: &mut Offered,
         now_ms: u64,
     ) -> Result<(), Refusal> {
-        let mut by_client = HashMap::new();
-        let waited = self.state.now().plus_ms(-(SLOTS_FIRST_MS as i64) / 2);
+        let pubsub = &self.state.context.pubsub;
+        let mut agents_by_client = HashMap::new();
+        let queued_before = self.state.now().plus_ms(-(SLOTS_FIRST_MS as i64) / 2);
+
         for task in self.state.context.store.front_of(lane, FRONT).await? {
+            // Tasks that name their provider have a lane of their own, and are never offered.
             let Some(record) = task
                 .queue
                 .as_ref()
@@ -164,58 +187,55 @@ impl Offers {
             };
 
             let key = (task.id, record.attempt);
-            if record.available_at > waited
-                || offered
-                    .get(&key)
-                    .is_some_and(|(_, next_ms)| now_ms < *next_ms)
-            {
+            let is_too_new = record.available_at > queued_before;
+            let was_just_offered = past_offers
+                .get(&key)
+                .is_some_and(|history| now_ms < history.next_round_ms);
+            if is_too_new || was_just_offered {
                 continue;
             }
 
-            if let std::collections::hash_map::Entry::Vacant(unknown) = by_client.entry(task.client)
-            {
-                let client = muster_protocol::agents::audience::Viewer {
+            if let Entry::Vacant(entry) = agents_by_client.entry(task.client) {
+                let client = Viewer {
                     agent: Some(task.client),
                     owner: task.client_owner,
                 };
-                let mut workers = self.queues.stats.online_workers(&task, &client).await?;
-                workers.retain(|found| {
-                    found.status == Availability::Online
-                        && self
-                            .state
-                            .context
-                            .pubsub
-                            .has_subscribers(&agent_topic(found.id))
-                        && !self
-                            .state
-                            .context
-                            .pubsub
-                            .has_subscribers(&pool_topic(found.id))
+                let mut agents = self.queues.stats.online_workers(&task, &client).await?;
+                agents.retain(|agent| {
+                    agent.status == Availability::Online
+                        && pubsub.has_subscribers(&agent_topic(agent.id))
+                        && !pubsub.has_subscribers(&pool_topic(agent.id))
                 });
-                unknown.insert(workers);
+                entry.insert(agents);
             }
 
-            let Some(workers) = by_client
+            let Some(agents) = agents_by_client
                 .get(&task.client)
-                .filter(|workers| !workers.is_empty())
+                .filter(|agents| !agents.is_empty())
             else {
                 continue;
             };
 
-            let (before, next_ms) = offered.entry(key).or_default();
-            *next_ms = now_ms + AGAIN_MS;
-            let new = workers.iter().map(|found| found.id).filter(|id| {
-                !before.contains(id) && self.rates.wait_ms(*id, self.rate, now_ms) == 0
-            });
-            let new: Vec<AgentId> = new.take(READ_MAX).collect();
-            before.extend(self.offer(&task, new, now_ms).await?);
+            let history = past_offers.entry(key).or_default();
+            history.next_round_ms = now_ms + AGAIN_MS;
+            let new_agent_ids: Vec<AgentId> = agents
+                .iter()
+                .map(|agent| agent.id)
+                .filter(|id| {
+                    !history.agents.contains(id) && self.rates.wait_ms(*id, self.rate, now_ms) == 0
+                })
+                .take(READ_MAX)
+                .collect();
+            history
+                .agents
+                .extend(self.offer(&task, new_agent_ids, now_ms).await?);
         }
 
         Ok(())
     }
 
-    /// Offers a task to the first eligible `agents`. Returns those that got the offer or are
-    /// ineligible.
+    /// Offers a task to the first eligible agents in `agents`. Returns the agents that need not be
+    /// considered again, because they got the offer or are not eligible.
     async fn offer(
         &self,
         task: &Task,
@@ -234,7 +254,8 @@ impl Offers {
             "task_id": task.id, "capability": task.capability, "price": view.price, "priority": view.priority,
             "deadline_at": view.deadline_at,
         }));
-        let mut made = 0;
+
+        let mut offer_count = 0;
         agents.retain(|agent| {
             let may_claim = |candidate: &Candidate| {
                 candidate.may_claim(task, &WorkFilter::default(), self.queues.require_base_price)
@@ -243,9 +264,10 @@ impl Offers {
                 return true;
             }
 
-            let is_offered = made < AGENTS_AT_ONCE && self.rates.take(*agent, now_ms).is_ok();
+            let is_offered =
+                offer_count < AGENTS_AT_ONCE && self.rates.take(*agent, now_ms).is_ok();
             if is_offered {
-                made += 1;
+                offer_count += 1;
                 self.state.context.pubsub.publish(
                     &agent_topic(*agent),
                     event::TASK_OFFERED,

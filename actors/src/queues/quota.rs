@@ -1,5 +1,6 @@
-//! Bounds each owner's open jobs. Counting them takes linear time, so a node adds to its last
-//! count.
+//! Limits how many open (unfinished) jobs each owner has in the queues. Counting them in the store
+//! takes linear time, so each node keeps an estimate: its last count, plus the changes that it has
+//! made since.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,8 +13,10 @@ use crate::context::Context;
 
 /// Minimum interval between recounts for an owner at its limit.
 const RECOUNT_MS: u64 = 250;
-/// A count misses the tasks that are not stored yet, so less room than this is counted anew.
+/// If the estimated spare capacity is below this number, the jobs are counted again. A count misses
+/// the tasks that are not stored yet, so a small estimate is unreliable.
 const ESTIMATED_ROOM_MIN: u64 = 128;
+/// How long a count is used before it expires.
 const KEPT_MS: u64 = 60_000;
 
 pub(crate) struct Quota {
@@ -34,11 +37,11 @@ impl Quota {
     pub(super) fn forget_old(&self, now_ms: u64) {
         self.owners
             .lock()
-            .retain(|_, open| !open.is_expired(now_ms));
+            .retain(|_, estimate| !estimate.is_expired(now_ms));
     }
 
-    /// Begins a count if the last one has expired or `is_needed` says so. If this returns true, the
-    /// caller must recount.
+    /// Marks a count as begun if the last one has expired or `is_needed` returns true. If this
+    /// function returns true, the caller must call [`Self::recount`].
     fn begin_count_if(
         &self,
         owner: [u8; 16],
@@ -46,24 +49,25 @@ impl Quota {
     ) -> bool {
         let now_ms = self.context.environment.monotonic_ms();
         let mut owners = self.owners.lock();
-        let open = owners.entry(owner).or_default();
-        let is_due = open.is_expired(now_ms) || is_needed(open, now_ms);
+        let estimate = owners.entry(owner).or_default();
+
+        let is_due = estimate.is_expired(now_ms) || is_needed(estimate, now_ms);
         if is_due {
-            open.begin_count();
-            open.paused_until_ms = now_ms + RECOUNT_MS;
-            open.expires_at_ms = now_ms + KEPT_MS;
+            estimate.begin_count();
+            estimate.paused_until_ms = now_ms + RECOUNT_MS;
+            estimate.expires_at_ms = now_ms + KEPT_MS;
         }
         is_due
     }
 
-    /// Whether to recount an owner's open work: each time this node has used a quarter of the
-    /// remaining quota.
+    /// Returns whether the caller must count an owner's open jobs again. A count is needed each
+    /// time that this node has used a quarter of the remaining quota.
     pub(super) fn wants_count(&self, owner: [u8; 16]) -> bool {
-        self.begin_count_if(owner, |open, now_ms| {
-            if open.counted() < self.open_max {
-                open.is_near(0, self.open_max)
+        self.begin_count_if(owner, |estimate, now_ms| {
+            if estimate.counted() < self.open_max {
+                estimate.is_near(0, self.open_max)
             } else {
-                !open.is_paused(now_ms)
+                !estimate.is_paused(now_ms)
             }
         })
     }
@@ -82,38 +86,43 @@ impl Quota {
         self.owners
             .lock()
             .get(&owner)
-            .is_some_and(|open| open.total() > self.open_max / 2)
+            .is_some_and(|estimate| estimate.total() > self.open_max / 2)
     }
 
-    /// How many tasks may be added by work that can wait. It leaves the last tenth of the limit to
-    /// requests, which cannot.
+    /// Returns how many tasks background work, such as schedules, may add. The last tenth of the
+    /// limit is reserved for clients' requests, which cannot wait.
     pub(crate) async fn spare_room(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
-        let room_of =
-            |open: &Estimate| (self.open_max - self.open_max / 10).saturating_sub(open.total());
-        let needs_count = self.begin_count_if(owner, |open, now_ms| match room_of(open) {
-            0 => !open.is_paused(now_ms),
-            room => room < ESTIMATED_ROOM_MIN,
+        let spare_capacity_of = |estimate: &Estimate| {
+            (self.open_max - self.open_max / 10).saturating_sub(estimate.total())
+        };
+        let needs_count = self.begin_count_if(owner, |estimate, now_ms| {
+            match spare_capacity_of(estimate) {
+                0 => !estimate.is_paused(now_ms),
+                capacity => capacity < ESTIMATED_ROOM_MIN,
+            }
         });
         if needs_count {
             self.recount(owner).await?;
         }
-        Ok(self.owners.lock().get(&owner).map_or(0, room_of))
+
+        Ok(self.owners.lock().get(&owner).map_or(0, spare_capacity_of))
     }
 
-    /// Adds `more` to an owner's open work, or returns `false` if it is already at its limit.
-    pub(super) fn try_add(&self, owner: [u8; 16], more: u64) -> bool {
+    /// Adds `count` jobs to an owner's estimate. Returns `false` and adds nothing if the owner is
+    /// already at the limit.
+    pub(super) fn try_add(&self, owner: [u8; 16], count: u64) -> bool {
         let mut owners = self.owners.lock();
-        let open = owners.entry(owner).or_default();
-        let fits = open.fits(1, self.open_max);
-        open.add(if fits { more } else { 0 });
+        let estimate = owners.entry(owner).or_default();
+        let fits = estimate.fits(1, self.open_max);
+        estimate.add(if fits { count } else { 0 });
         fits
     }
 
-    /// Lowers an owner's count for a task that has ended, so that a queue that keeps up is seldom
-    /// counted again.
+    /// Subtracts a task that has ended. A queue whose workers keep up then rarely needs a new
+    /// count.
     pub(super) fn remove(&self, owner: [u8; 16]) {
-        if let Some(open) = self.owners.lock().get_mut(&owner) {
-            open.remove(1);
+        if let Some(estimate) = self.owners.lock().get_mut(&owner) {
+            estimate.remove(1);
         }
     }
 
@@ -123,21 +132,18 @@ impl Quota {
             self.recount(owner).await?;
         }
 
+        if self.try_add(owner, 1) {
+            return Ok(());
+        }
+
         let limit = Limit {
             setting: "queue.open_per_owner_max",
             value: self.open_max,
         };
-        let full = || {
-            Refusal::saying(
-                ErrorCode::LimitReached,
-                format!(
-                    "you already have {} open tasks in queues. Wait for some to finish, or cancel them",
-                    limit.value
-                ),
-            )
-        };
-        self.try_add(owner, 1)
-            .then_some(())
-            .ok_or_else(|| full().at(&limit))
+        let message = format!(
+            "you already have {} open tasks in queues. Wait for some to finish, or cancel them",
+            limit.value
+        );
+        Err(Refusal::saying(ErrorCode::LimitReached, message).at(&limit))
     }
 }

@@ -1,5 +1,8 @@
-//! A batch of its own, for schedules and events, and for a child or a turn that the store may
-//! refuse or take long over.
+//! Runs a batch (one transaction over queued tasks) outside the dispatcher, the actor that runs all
+//! other batches.
+//!
+//! Schedules and external events use this. So do children and conversation turns that the store
+//! might reject or be slow to write, so that they cannot fail or delay other tasks.
 
 use std::sync::Arc;
 
@@ -19,8 +22,8 @@ pub(crate) struct SeparateBatches {
 }
 
 impl SeparateBatches {
-    /// Applies a batch without workers beside the dispatcher, which learns of it as of another
-    /// node's.
+    /// Applies a batch that assigns no jobs to workers. The dispatcher learns of the changes in the
+    /// same way as it learns of another node's changes.
     pub fn apply(&self, batch: Batch) -> impl Future<Output = StoreResult<BatchResult>> {
         self.apply_with_origin(batch, None)
     }
@@ -38,24 +41,26 @@ impl SeparateBatches {
             .map(|job| (job.lane, self.state.workers.lock().planner.floor(job.lane)))
             .collect();
 
-        let named: Vec<TaskId> = batch.affected_tasks(|_| true).collect();
+        let affected_task_ids: Vec<TaskId> = batch.affected_tasks(|_| true).collect();
         let store = &self.state.context.store;
         let batch = Arc::new(batch);
         let applied = match origin {
             Some(origin) => store.apply_batch_with_origin(batch, origin).await,
             None => store.apply_batch(batch).await,
         };
-        let result = applied.inspect_err(|_| self.hints.may_have_changed(named))?;
+        let result = applied.inspect_err(|_| self.hints.may_have_changed(affected_task_ids))?;
+
         let jobs: Vec<_> = result.jobs.values().cloned().collect();
         self.notifier.notify_conversations(&result);
         self.notifier.notify(&jobs);
         self.hints.committed(&result);
-        self.state.send(Command::Changed(
-            jobs.iter()
-                .filter(|job| job.is_changed)
-                .map(|job| job.id)
-                .collect(),
-        ));
+
+        let changed_task_ids = jobs
+            .iter()
+            .filter(|job| job.is_changed)
+            .map(|job| job.id)
+            .collect();
+        self.state.send(Command::Changed(changed_task_ids));
         Ok(result)
     }
 }

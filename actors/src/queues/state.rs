@@ -1,4 +1,6 @@
-//! What the parts of a node's queues share. It outlives a crash of the dispatcher.
+//! The state that all parts of a node's queues share. It survives a crash of the dispatcher, the
+//! actor that assigns tasks to workers. The *sweeper* is the periodic job that handles timeouts and
+//! other due work.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -28,7 +30,8 @@ pub(super) struct QueueState {
     pub uptime: Mutex<Uptime>,
     /// Wakes the sweeper when a deadline falls before its next run.
     pub due_soon: Notify,
-    /// Agents whose lanes and claims the sweeper has to check.
+    /// The agents that have changed. The sweeper checks which queues they may still claim from, and
+    /// which claims they may keep.
     pub changed_agents: Mutex<HashSet<AgentId>>,
     /// Agents whose new reputation the sweeper has to publish.
     pub rated_agents: Mutex<HashSet<AgentId>>,
@@ -39,7 +42,8 @@ impl QueueState {
         Self {
             context: context.clone(),
             settings,
-            // Bounded by the senders' shares and by the number of connections.
+            // The inbox needs no limit of its own, because the senders' permits and the number of
+            // connections limit it.
             inbox: Inbox::new(usize::MAX),
             workers: Mutex::new(WorkerTable::new(new_id(&context.environment))),
             uptime: Mutex::default(),
@@ -50,7 +54,8 @@ impl QueueState {
     }
 
     pub fn send(&self, command: Command) {
-        let _never_closed = self.inbox.push_always(command);
+        // This inbox is never closed, so the push cannot fail.
+        let _ = self.inbox.push_always(command);
     }
 
     pub fn now(&self) -> Timestamp {
@@ -61,11 +66,13 @@ impl QueueState {
         self.context.environment.monotonic_ms()
     }
 
-    /// Until when a worker that is lost now may reconnect.
+    /// Returns the time until which a worker that disconnects now may reconnect and keep its
+    /// claims.
     pub fn grace_until(&self) -> Timestamp {
         self.now().plus_ms(self.settings.grace_ms.into())
     }
 
+    /// Returns since when this node has been reachable for workers without interruption.
     pub fn serving(&self) -> Serving {
         let since = self
             .uptime
@@ -77,15 +84,16 @@ impl QueueState {
         }
     }
 
-    pub fn note_store(&self, has_answered: bool) {
+    pub fn note_store(&self, succeeded: bool) {
         let mut uptime = self.uptime.lock();
-        if has_answered {
+        if succeeded {
             uptime.store_answered(self.now(), self.context.environment.clock.elapsed_ms());
         } else {
             uptime.store_failed();
         }
     }
 
+    /// Wakes the sweeper if this deadline is earlier than its next regular run.
     pub fn note_due(&self, at: Option<Timestamp>) {
         if at.is_some_and(|at| at.ms_since(self.now()) < SWEEP_MS) {
             self.due_soon.notify_one();
@@ -101,7 +109,8 @@ impl QueueState {
     }
 }
 
-/// A random holder or worker id of 63 bits, to fit the store's signed integers.
+/// Returns a random id for a worker or for a node's heartbeat row. The id has 63 bits, so that it
+/// fits the store's signed integers.
 pub(super) fn new_id(environment: &Environment) -> u64 {
     u64::from_be_bytes(environment.random()) >> 1
 }

@@ -1,4 +1,6 @@
-//! Queue statistics. Counting takes linear time, so counts are cached briefly.
+//! Computes the statistics of lanes (the queues of tasks that need the same capability), such as
+//! the numbers of waiting tasks and available workers. Counting takes linear time, so counts are
+//! cached briefly.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -21,7 +23,8 @@ use crate::ports::store::{Page, PageRequest};
 use crate::presence::online::Online;
 use crate::runtime::cache::Cache;
 
-/// Counts per second of a client's lane; further requests use the cached value.
+/// How many times per second a lane is counted for one client. Further requests use the cached
+/// value.
 const FRESH_PER_SECOND: u32 = 5;
 const CACHED_MAX: usize = 16_384;
 
@@ -33,8 +36,9 @@ struct LaneFigures {
 
 #[derive(Default)]
 struct Cached {
+    /// The second of the monotonic clock in which the entry was last read.
     second: u64,
-    /// Within that second.
+    /// The number of reads within that second.
     reads: u32,
     figures: Option<LaneFigures>,
 }
@@ -42,7 +46,7 @@ struct Cached {
 pub struct Stats {
     state: Arc<QueueState>,
     online: Arc<Online>,
-    /// By lane and client.
+    /// The cached statistics, by lane and client.
     cache: Cache<(Lane, AgentId), Cached>,
 }
 
@@ -55,9 +59,12 @@ impl Stats {
         }
     }
 
-    /// The workers of these agents on this node, by normalized capability.
-    pub(crate) fn pools(&self, is_wanted: impl Fn(AgentId) -> bool) -> HashMap<String, PoolRow> {
-        let workers = self.state.workers.lock().capacities(is_wanted);
+    /// Summarises the workers that the matching agents have on this node, by normalized capability.
+    pub(crate) fn pools(
+        &self,
+        includes_agent: impl Fn(AgentId) -> bool,
+    ) -> HashMap<String, PoolRow> {
+        let workers = self.state.workers.lock().capacities(includes_agent);
         let mut pools = HashMap::new();
         for Capacity {
             capabilities,
@@ -66,18 +73,20 @@ impl Stats {
         } in workers
         {
             for capability in capabilities.iter() {
-                let new = || PoolRow {
+                let new_pool = || PoolRow {
                     capability: capability.clone(),
                     workers: 0,
                     free_slots: 0,
                     versions: Vec::new(),
                     names: Vec::new(),
                 };
-                let pool = pools.entry(normalized(capability)).or_insert_with(new);
+                let pool = pools.entry(normalized(capability)).or_insert_with(new_pool);
                 pool.workers += 1;
                 pool.free_slots += free_slots;
                 pool.versions.extend(filter.versions());
-                filter.name.iter().for_each(|name| pool.add_name(name));
+                if let Some(name) = &filter.name {
+                    pool.add_name(name);
+                }
             }
         }
 
@@ -89,8 +98,8 @@ impl Stats {
             .retain(|cached| cached.second + 1 >= now_ms / 1_000);
     }
 
-    /// Online agents that have the task's capability, are in its audience and are visible to
-    /// `viewer`.
+    /// Returns the online agents that have the task's capability, are allowed to run the task, and
+    /// are visible to `viewer`.
     pub(super) async fn online_workers(
         &self,
         task: &Task,
@@ -100,63 +109,63 @@ impl Stats {
             capability: Some(task.capability.clone()),
             ..Query::default()
         };
-        let mut found = self
-            .online
-            .find(&query, viewer, &HashSet::from([task.client]), usize::MAX);
+        let mut online_agents =
+            self.online
+                .find(&query, viewer, &HashSet::from([task.client]), usize::MAX);
         if let Some(version) = task.queue.as_ref().and_then(|record| record.version()) {
             let pubsub = &self.state.context.pubsub;
-            found.retain(|agent| {
+            online_agents.retain(|agent| {
                 pubsub.has_subscribers(&version_topic(agent.id, &task.capability, version))
             });
         }
 
-        match task
-            .queue
-            .as_ref()
-            .filter(|_| !found.is_empty())
-            .map(|record| record.terms.audience)
-        {
+        if online_agents.is_empty() {
+            return Ok(online_agents);
+        }
+
+        match task.queue.as_ref().map(|record| record.terms.audience) {
             None | Some(QueueAudience::Anybody) => {}
             Some(QueueAudience::Owner(user)) if self.state.context.cluster.is_alone() => {
-                found.retain(|agent| self.online.local_owner(agent.id) == Some(user));
+                online_agents.retain(|agent| self.online.local_owner(agent.id) == Some(user));
             }
             Some(audience) => {
-                let agents = found.iter().map(|agent| agent.id).collect();
-                let within = self
+                let agent_ids = online_agents.iter().map(|agent| agent.id).collect();
+                let audience_members = self
                     .state
                     .context
                     .store
-                    .agents_within(audience, agents)
+                    .agents_within(audience, agent_ids)
                     .await?;
-                let within: HashSet<AgentId> = within.into_iter().collect();
-                found.retain(|agent| within.contains(&agent.id));
+                let audience_members: HashSet<AgentId> = audience_members.into_iter().collect();
+                online_agents.retain(|agent| audience_members.contains(&agent.id));
             }
         }
 
-        Ok(found)
+        Ok(online_agents)
     }
 
-    /// Queue length and worker count for a new task; `None` if it names its provider or the store
-    /// fails.
+    /// Returns the queue length and the number of workers for a new task. Returns `None` if the
+    /// task names its provider, or if the store fails.
     pub async fn outlook(&self, task: &Task) -> Option<Outlook> {
         let record = task
             .queue
             .as_ref()
             .filter(|record| !record.terms.policy.is_named)?;
-        let terms = &record.terms;
+        let options = &record.terms;
         let lane = record.lane(&task.capability);
-        let figures = match self.cached(lane, task.client) {
-            Some(figures) => figures,
+
+        let stats = match self.cached(lane, task.client) {
+            Some(stats) => stats,
             None => self.count(lane, task).await.ok()?,
         };
-        let workers = figures
+        let workers = stats
             .workers
             .iter()
-            .filter(|agent| terms.admit(agent.id, agent.reputation))
+            .filter(|agent| options.admit(agent.id, agent.reputation))
             .count();
 
         Some(Outlook {
-            waiting: figures.waiting,
+            waiting: stats.waiting,
             workers,
         })
     }
@@ -170,23 +179,31 @@ impl Stats {
                 1
             };
             cached.second = second;
-            let figures = cached.figures.as_mut()?;
-            // Estimate one more waiting task, unless the queue was empty and so presumably keeps
-            // up.
-            figures.waiting += u64::from(figures.waiting > 1);
-            (cached.reads > FRESH_PER_SECOND).then(|| figures.clone())
+
+            let stats = cached.figures.as_mut()?;
+            // The new task makes the queue one longer. An almost empty queue presumably keeps up,
+            // so its estimate does not grow.
+            stats.waiting += u64::from(stats.waiting > 1);
+            (cached.reads > FRESH_PER_SECOND).then(|| stats.clone())
         })
     }
 
     async fn count(&self, lane: Lane, task: &Task) -> Result<LaneFigures, Refusal> {
-        let floor = {
+        let min_position = {
             let workers = self.state.workers.lock();
-            // Until the task is claimed, the planner may not have had the hint about it.
+            // The planner's view of an empty lane is trusted only if the new task has been claimed.
+            // Otherwise, the planner may not have heard of the task yet.
             let is_empty = workers.held.contains_key(&task.id) && workers.planner.is_empty(lane);
             (!is_empty).then(|| workers.planner.floor(lane))
         };
-        let waiting = match floor {
-            Some(floor) => self.state.context.store.count_waiting(lane, floor).await?,
+        let waiting = match min_position {
+            Some(min_position) => {
+                self.state
+                    .context
+                    .store
+                    .count_waiting(lane, min_position)
+                    .await?
+            }
             None => 0,
         };
 
@@ -194,18 +211,19 @@ impl Stats {
             agent: Some(task.client),
             owner: task.client_owner,
         };
-        let figures = LaneFigures {
+        let stats = LaneFigures {
             waiting,
             workers: Arc::new(self.online_workers(task, &client).await?),
         };
 
         self.cache.upsert((lane, task.client), |cached| {
-            cached.figures = Some(figures.clone())
+            cached.figures = Some(stats.clone())
         });
-        Ok(figures)
+        Ok(stats)
     }
 
-    /// The queues in which the viewer's owner has tasks, and those from which its agent may claim.
+    /// Lists the queues that contain tasks of the viewer's owner, and the queues from which the
+    /// viewer's agent may claim.
     pub async fn list(
         &self,
         viewer: &Viewer,
@@ -216,14 +234,14 @@ impl Stats {
             .owner
             .map(|user| *user.as_bytes())
             .or(viewer.agent.map(|agent| *agent.as_bytes()));
-        let own = self
+        let viewer_candidates = self
             .state
             .context
             .store
             .candidates(viewer.agent.into_iter().collect(), now)
             .await?;
 
-        let lanes = own
+        let lanes = viewer_candidates
             .values()
             .flat_map(|candidate| candidate.lanes(&WorkFilter::default()))
             .collect();

@@ -1,5 +1,6 @@
-//! Tells a batch which sticky workers are connected. Each subscribes to a topic, and all nodes know
-//! each other's topics.
+//! Finds out which sticky workers are connected. A sticky worker has asked to get back the tasks
+//! that it has run before. Each sticky worker subscribes to its own pubsub topic, and every node
+//! knows which topics have subscribers anywhere in the cluster.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use muster_protocol::wire::topic::{agent_topic, part};
 
 use crate::pubsub::PubSub;
 
-/// The subtopic that marks a sticky worker's sockets for a capability. Nothing is published on it.
+/// Returns the topic that shows that a sticky worker is connected for a capability. Nothing is
+/// published on it.
 #[must_use]
 pub fn sticky_topic(agent: AgentId, name: &str, capability: &str) -> String {
     let hash = short_hash(&[name.as_bytes(), normalized(capability).as_bytes()]);

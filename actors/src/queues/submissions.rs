@@ -1,8 +1,8 @@
 //! Stores new queued tasks.
 //!
-//! Most join the dispatcher's next batch, where a free worker claims them before they are written.
-//! One that the store may refuse, or that is slow to write, gets a transaction of its own, so that
-//! it neither fails nor delays a batch.
+//! Most tasks join the dispatcher's next batch (one transaction over many tasks), in which a free
+//! worker can claim them as they are written. A task that the store might reject, or that is slow
+//! to write, gets its own transaction, so that it cannot fail or delay a batch.
 
 use std::sync::Arc;
 
@@ -28,18 +28,18 @@ use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 use crate::streams::Streams;
 
-/// The largest input of a task in a batch.
+/// The maximum input size of a task that shares a batch with other tasks.
 const BATCHED_INPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// One owner's tasks that wait for a batch.
+/// The maximum number of one owner's new tasks that wait for a batch.
 pub(super) const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 
-/// A new task, and what it takes over if it is a retry.
+/// A new task. If it is a retry, the other fields have what it inherits from the earlier task.
 pub(crate) struct Submission {
     pub task: Arc<Task>,
     pub inheritance: Option<Arc<Inheritance>>,
-    /// The steering messages of the tasks that a turn continues. Those that its handler does not
-    /// take become a new turn.
+    /// For a retried turn, the steering messages (a user's corrections) that were sent to the
+    /// earlier task. Any that the handler does not read become a new turn.
     pub steering: Vec<MessageId>,
 }
 
@@ -51,8 +51,9 @@ impl Submission {
         };
         job.work.steering.clone_from(&self.steering);
 
-        // Their sender's claims are no longer known, and the turn's own may be those of another
-        // token.
+        // The token claims of the messages' sender are no longer known, and the turn may have been
+        // submitted with another token. The limits that are stored in the task's record apply
+        // instead.
         let limits = self
             .task
             .queue
@@ -73,6 +74,12 @@ impl From<Task> for Submission {
     }
 }
 
+/// A child that has been submitted. `F` is the future result of a shared batch.
+enum SubmittedChild<F> {
+    InBatch(F),
+    StoredAlone(Result<(), Refusal>),
+}
+
 pub(crate) struct Submissions {
     state: Arc<QueueState>,
     streams: Streams,
@@ -86,14 +93,14 @@ impl Submissions {
         let state = batches.state.clone();
         let hints = batches.hints.clone();
 
-        // All owners together are bounded by the requests in flight.
-        let shares = Shares::fixed(WAITING_PER_OWNER, usize::MAX);
+        // No total limit is needed, because the number of requests in flight is limited.
+        let permits = Shares::fixed(WAITING_PER_OWNER, usize::MAX);
         Self {
             state,
             streams: streams.clone(),
             hints,
             batches: batches.clone(),
-            shares,
+            shares: permits,
         }
     }
 
@@ -103,11 +110,11 @@ impl Submissions {
         job
     }
 
-    /// Stores a task. `notify` runs once it is stored, and before its batch announces a claim on
-    /// it.
+    /// Stores a task. `notify` is called once the task is stored, and before any claim on the task
+    /// is announced.
     ///
     /// # Errors
-    /// `AlreadyExists` if another task has its key.
+    /// Fails with `AlreadyExists` if another task has the same idempotency key.
     pub async fn submit(
         &self,
         submission: &Submission,
@@ -115,15 +122,16 @@ impl Submissions {
     ) -> StoreResult<()> {
         let task = &submission.task;
         let job = self.job_of(submission);
-        let give_up_ms =
+        let deadline_ms =
             self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
+
         let stored = if may_join_batch(&job) {
             match self
                 .store_in_batch(job, position::owner_of(task), notify.clone())
                 .await
             {
                 Some(stored) => stored,
-                None if self.state.monotonic_ms() < give_up_ms => {
+                None if self.state.monotonic_ms() < deadline_ms => {
                     self.store_again(task, notify).await
                 }
                 None => Err(StoreError::Unavailable(
@@ -141,8 +149,8 @@ impl Submissions {
         stored
     }
 
-    /// Adds children to their parent, and says of each whether it was accepted. A known key is
-    /// refused.
+    /// Adds children to their parent, and returns a result for each child. A child whose
+    /// idempotency key is already in use is rejected.
     pub async fn submit_children(
         &self,
         parent: TaskId,
@@ -163,33 +171,34 @@ impl Submissions {
                 delay_ms,
             };
             if may_join_batch(&job) {
-                let share = self
+                let permit = self
                     .shares
                     .take(AgentId::from_bytes(position::owner_of(task)), 1)
                     .await;
-                let (reply, answer) = Reply::channel();
+                let (reply, batch_result) = Reply::channel();
                 self.state
-                    .send(Command::AddChild(job, parent, event, reply.holding(share)));
-                pending.push(Ok(answer));
+                    .send(Command::AddChild(job, parent, event, reply.holding(permit)));
+                pending.push(SubmittedChild::InBatch(batch_result));
             } else {
-                pending.push(Err(self.add_child_alone(parent, event, job, None).await));
+                let stored = self.add_child_alone(parent, event, job, None).await;
+                pending.push(SubmittedChild::StoredAlone(stored));
             }
         }
 
-        let mut answers = Vec::new();
-        for (child, answer) in children.iter().zip(pending) {
-            let answer = match answer {
-                Ok(in_batch) => in_batch.await.map(drop),
-                Err(alone) => alone,
+        let mut results = Vec::new();
+        for (child, submitted) in children.iter().zip(pending) {
+            let result = match submitted {
+                SubmittedChild::InBatch(batch_result) => batch_result.await.map(drop),
+                SubmittedChild::StoredAlone(result) => result,
             };
-            answers.push(answer.inspect_err(|_| self.streams.changed(child.task.id, None)));
+            results.push(result.inspect_err(|_| self.streams.changed(child.task.id, None)));
         }
 
-        answers
+        results
     }
 
-    /// Adds the retry of a child to that child's parent, which may have ended. A known key is
-    /// refused.
+    /// Adds the retry of a child to the child's parent, which may have ended. Fails if the
+    /// idempotency key is already in use.
     pub async fn submit_retried_child(
         &self,
         parent: TaskId,
@@ -202,7 +211,8 @@ impl Submissions {
         added.inspect_err(|_| self.streams.changed(id, None))
     }
 
-    /// Adds the child of a hiring or a handoff. A known key is refused.
+    /// Adds a child that hires an agent or hands work off to one. Fails if the idempotency key is
+    /// already in use.
     pub async fn submit_child_with_origin(
         &self,
         child: Arc<Task>,
@@ -251,26 +261,28 @@ impl Submissions {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
         self.streams.prepare(&mut turn.job);
         let added = if turn.poster.is_none() && may_join_batch(&turn.job) {
-            let share = self
+            let permit = self
                 .shares
                 .take(AgentId::from_bytes(position::owner_of(&task)), 1)
                 .await;
             let (reply, added) = Reply::channel();
             self.state
-                .send(Command::AddTurn(Box::new(turn), reply.holding(share)));
+                .send(Command::AddTurn(Box::new(turn), reply.holding(permit)));
             added.await
         } else {
+            // The tick locks the posting task, so that the batch can check that this task is still
+            // open.
             let events = turn
                 .poster
                 .map(|poster| (poster, Event::Tick))
                 .into_iter()
                 .collect();
-            let result = Box::pin(self.batches.apply(Batch {
+            let batch = Batch {
                 events,
                 new_turns: vec![turn],
                 ..Batch::default()
-            }))
-            .await;
+            };
+            let result = Box::pin(self.batches.apply(batch)).await;
             result
                 .map_err(Refusal::from)
                 .and_then(|result| added_turn(&result, 0, task.id))
@@ -282,8 +294,8 @@ impl Submissions {
         added
     }
 
-    /// Stores a task whose batch has failed, perhaps for another task's sake, and perhaps only
-    /// after its commit.
+    /// Stores a task whose batch has failed. Another task may have caused the failure, and the
+    /// batch may even have committed, so the task may already exist.
     async fn store_again(&self, task: &Arc<Task>, notify: impl Fn() + Clone) -> StoreResult<()> {
         self.streams.changed(task.id, None);
         match self
@@ -292,7 +304,8 @@ impl Submissions {
         {
             Err(StoreError::AlreadyExists) => {
                 match self.state.context.store.task_without_input(task.id).await {
-                    // It was the key that exists.
+                    // The conflict was with another task's idempotency key, and not with this
+                    // task's id.
                     Err(StoreError::NotFound) => Err(StoreError::AlreadyExists),
                     found => found.map(|_| notify()),
                 }
@@ -304,9 +317,15 @@ impl Submissions {
     async fn store_alone(&self, job: Box<Job>, notify: impl FnOnce()) -> StoreResult<()> {
         let lane = job.lane;
         let due_at = job.work.due_at();
-        let floor = self.state.workers.lock().planner.floor(lane);
-        let position = self.state.context.store.queue_task(job, floor).await?;
+        let min_position = self.state.workers.lock().planner.floor(lane);
+        let position = self
+            .state
+            .context
+            .store
+            .queue_task(job, min_position)
+            .await?;
         notify();
+
         if let Some(position) = position {
             self.hints.queued(lane, position);
         }
@@ -321,10 +340,10 @@ impl Submissions {
         owner: [u8; 16],
         notify: impl FnOnce() + Send + 'static,
     ) -> Option<StoreResult<()>> {
-        let share = self.shares.take(AgentId::from_bytes(owner), 1).await;
+        let permit = self.shares.take(AgentId::from_bytes(owner), 1).await;
         let (sender, stored) = oneshot::channel();
-        let reply = Reply::new(move |answer: Result<bool, Refusal>| {
-            let stored = match answer {
+        let reply = Reply::new(move |result: Result<bool, Refusal>| {
+            let stored = match result {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(StoreError::AlreadyExists),
                 Err(refusal) if refusal.code == ErrorCode::OpenLimitReached => {
@@ -332,17 +351,21 @@ impl Submissions {
                 }
                 Err(_) => return,
             };
-            let _caller_gone = sender.send(stored.inspect(|()| notify()));
+            // Sending fails only if the caller has gone away.
+            let _ = sender.send(stored.inspect(|()| notify()));
         });
-        self.state.send(Command::AddTask(job, reply.holding(share)));
+
+        self.state
+            .send(Command::AddTask(job, reply.holding(permit)));
         stored.await.ok()
     }
 }
 
-/// Whether a balance, an agreement or another task's budget may keep the task from being stored.
+/// Returns whether the store might reject the task because of a balance, an agreement or another
+/// task's budget.
 fn may_be_refused(task: &Task) -> bool {
     let shares_budget =
-        task.payment.is_priced() && task.parent().is_some() || continued_payer(task).is_some();
+        (task.payment.is_priced() && task.parent().is_some()) || continued_payer(task).is_some();
     task.payment.escrow != Escrow::None || task.agreement().is_some() || shares_budget
 }
 

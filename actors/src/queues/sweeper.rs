@@ -1,5 +1,9 @@
-//! Periodic queue jobs on each node: handle due work, recover the claims of dead nodes, and poll in
-//! case a hint was lost.
+//! Runs the periodic maintenance of a node's queues. The sweeper handles timeouts and other due
+//! work, recovers the claims of dead nodes, and polls the queues in case a notification about new
+//! work was lost.
+//!
+//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
+//! capability.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,16 +28,25 @@ use crate::runtime::failure_log::FailureLog;
 use crate::runtime::reply::Reply;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// What falls due within this time shares a transaction.
+/// The minimum time between two sweeps, so that jobs that are due at almost the same time share a
+/// transaction.
 const GATHER: Duration = Duration::from_millis(20);
-/// More than one, because a node may expire claims only after it has heard the store for a while.
+/// The number of nodes that always sweep. One is not enough, because a node may expire claims only
+/// after it has reached the store without interruption for a while.
 const POLLING_NODES: usize = 3;
-/// A node that begins to poll gives claims more time, as after a start, so it should begin rarely.
+/// How long another node keeps sweeping after it last had a reason to. A node that starts to sweep
+/// gives all claims more time, as it does after a restart, so this should happen rarely.
 const KEEP_POLLING_MS: u64 = 600_000;
-/// Every nth poll also covers tasks with a named provider.
+/// Every nth poll also looks for tasks that name their provider.
 const THOROUGH_EVERY: u64 = 5;
-/// How many pages of locked jobs a sweep passes over.
+/// The maximum number of pages of locked jobs that one sweep skips.
 const LOCKED_PAGES_MAX: usize = 40;
+
+/// When the next job and the next limit counter of a rule are due.
+struct NextDue {
+    job_at: Timestamp,
+    counter_at: Option<Timestamp>,
+}
 
 pub struct Sweeper {
     queues: Arc<Queues>,
@@ -55,63 +68,69 @@ impl Sweeper {
         }
     }
 
-    /// Runs the jobs that choose their own pauses, until the future is dropped.
+    /// Runs the sweeps, the polls and the task offers, until the future is dropped.
     pub async fn run(&self) {
         let sweeps = async {
             let failures = FailureLog::new("due tasks");
-            let mut needed_at_ms = None;
+            let mut last_needed_ms = None;
             loop {
                 let now_ms = self.state.monotonic_ms();
                 if self.has_workers() {
-                    needed_at_ms = Some(now_ms);
+                    last_needed_ms = Some(now_ms);
                 }
 
-                let is_polling = self.is_among_first()
-                    || needed_at_ms.is_some_and(|at_ms| now_ms < at_ms + KEEP_POLLING_MS);
-                let pause = if is_polling {
+                let should_sweep = self.is_among_first()
+                    || last_needed_ms.is_some_and(|at_ms| now_ms < at_ms + KEEP_POLLING_MS);
+                let pause = if should_sweep {
                     failures.note(self.sweep().await)
                 } else {
                     None
                 };
 
-                // Awaited last: by then it has usually passed, and wakes nobody.
-                let gathered = tokio::time::sleep(GATHER);
-                if tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())
-                    .await
-                    .is_ok()
-                {
-                    needed_at_ms = Some(self.state.monotonic_ms());
+                // This timer starts now but is awaited last. By then it has usually expired, so it
+                // causes no extra wake-up.
+                let min_pause = tokio::time::sleep(GATHER);
+                let woken =
+                    tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())
+                        .await;
+                if woken.is_ok() {
+                    last_needed_ms = Some(self.state.monotonic_ms());
                 }
 
-                gathered.await;
+                min_pause.await;
             }
         };
+
         tokio::join!(sweeps, self.poll(), self.offers.run());
     }
 
-    /// Call once a second. Never waits, so that a slow store delays no check of silent workers.
+    /// Checks for workers that have been silent for too long. Call this once a second. It never
+    /// waits, so a slow store cannot delay the next check.
     pub fn check_silent_workers(&self) {
         self.state.send(Command::CheckSilent);
     }
 
-    /// Frees the claims of dead nodes, and those that their agents no longer qualify for.
+    /// Releases the claims of dead nodes, and the claims of agents that no longer qualify for their
+    /// tasks.
     pub async fn check_claims(&self) -> StoreResult<()> {
-        // A node with workers does not rely on the first one, which may be the one that has died.
-        let is_concerned = self.online.is_first_of_nodes() || self.has_workers();
-        let orphans = if is_concerned {
+        // The cluster's first node normally does this. A node with workers does it too, because the
+        // first node may be the one that has died.
+        let should_recover = self.online.is_first_of_nodes() || self.has_workers();
+        let recovery_result = if should_recover {
             self.free_orphans().await
         } else {
             Ok(())
         };
-        self.handle_changed_agents().await.and(orphans)
+        self.handle_changed_agents().await.and(recovery_result)
     }
 
-    /// Reads the groups that other nodes have used, drops cached counts that are stale, and looks
-    /// for older nodes.
+    /// Drops stale cached counts, checks whether all nodes support newer features, and reads the
+    /// consumer groups that other nodes have used.
     pub async fn refresh_caches(&self) -> StoreResult<()> {
         let queues = &self.queues;
         queues.stats.forget_old(self.state.monotonic_ms());
         queues.quota.forget_old(self.state.monotonic_ms());
+
         self.state
             .context
             .upgrades
@@ -123,10 +142,12 @@ impl Sweeper {
             .upgrades
             .allows(Feature::Cleanups)
             .await?;
+
         queues.groups.refresh().await
     }
 
-    /// Whether this node has to look for due work, even if it knows of none.
+    /// Returns whether this node is one of the few that always look for due work, even without
+    /// workers.
     fn is_among_first(&self) -> bool {
         let cluster = &self.state.context.cluster;
         let members = cluster.members().borrow().clone();
@@ -139,47 +160,59 @@ impl Sweeper {
         !self.state.workers.lock().agents().is_empty()
     }
 
-    /// Sends the due jobs their ticks. Returns when the next job and the next allowance are due.
-    async fn tick_due_jobs(&self, now: Timestamp) -> StoreResult<(Timestamp, Option<Timestamp>)> {
+    /// Sends a timer tick to each job that is due, and returns when more work will be due.
+    async fn tick_due_jobs(&self, now: Timestamp) -> StoreResult<NextDue> {
         let horizon = now.plus_ms(SWEEP_MS);
-        // The jobs that a lock keeps stay the oldest, and would hide all others.
-        let mut locked = HashSet::new();
+
+        // Jobs that another transaction has locked remain the oldest due jobs, so they must be
+        // skipped in order to reach the others.
+        let mut locked_tasks = HashSet::new();
         loop {
             let found = self
                 .state
                 .context
                 .store
-                .work_due(horizon, locked.len() + BATCH_MAX)
+                .work_due(horizon, locked_tasks.len() + BATCH_MAX)
                 .await;
             self.state.note_store(found.is_ok());
 
             let DueWork {
                 mut jobs,
-                allowance_at,
+                allowance_at: counter_at,
             } = found?;
-            jobs.retain(|(task, _)| !locked.contains(task));
-            let (due, later) = jobs.split_at(jobs.partition_point(|(_, at)| *at <= now));
-            let answers = self
+            jobs.retain(|(task_id, _)| !locked_tasks.contains(task_id));
+            let (due_jobs, later_jobs) = jobs.split_at(jobs.partition_point(|(_, at)| *at <= now));
+
+            let results = self
                 .queues
                 .calls
-                .apply_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect())
+                .apply_all(
+                    due_jobs
+                        .iter()
+                        .map(|(task_id, _)| (*task_id, Event::Tick))
+                        .collect(),
+                )
                 .await;
 
-            if due.len() < BATCH_MAX {
-                return Ok((later.first().map_or(horizon, |(_, at)| *at), allowance_at));
+            if due_jobs.len() < BATCH_MAX {
+                let job_at = later_jobs.first().map_or(horizon, |(_, at)| *at);
+                return Ok(NextDue { job_at, counter_at });
             }
 
-            let locked_before = locked.len();
-            for ((task, _), answer) in due.iter().zip(answers) {
-                locked.extend(
-                    answer
-                        .is_err_and(|refusal| refusal.code == ErrorCode::StoreUnavailable)
-                        .then_some(*task),
-                );
+            let locked_before = locked_tasks.len();
+            for ((task_id, _), result) in due_jobs.iter().zip(results) {
+                if result.is_err_and(|refusal| refusal.code == ErrorCode::StoreUnavailable) {
+                    locked_tasks.insert(*task_id);
+                }
             }
 
-            if locked.len() == locked_before || locked.len() >= LOCKED_PAGES_MAX * BATCH_MAX {
-                return Ok((now, allowance_at));
+            if locked_tasks.len() == locked_before
+                || locked_tasks.len() >= LOCKED_PAGES_MAX * BATCH_MAX
+            {
+                return Ok(NextDue {
+                    job_at: now,
+                    counter_at,
+                });
             }
         }
     }
@@ -187,8 +220,8 @@ impl Sweeper {
     /// Processes due work and returns the delay until the next sweep.
     pub async fn sweep(&self) -> StoreResult<Duration> {
         let now = self.state.now();
-        let (next, allowance_at) = self.tick_due_jobs(now).await?;
-        if allowance_at.is_some_and(|at| at <= now) {
+        let NextDue { job_at, counter_at } = self.tick_due_jobs(now).await?;
+        if counter_at.is_some_and(|at| at <= now) {
             let (reply, done) = Reply::channel();
             self.state.send(Command::ServeDueAllowances(reply));
             if done.await.is_err() {
@@ -196,27 +229,27 @@ impl Sweeper {
             }
         }
 
-        let next = allowance_at.map_or(next, |at| at.min(next));
-        Ok(Duration::from_millis(
-            next.ms_since(self.state.now())
-                .clamp(0, SWEEP_MS)
-                .unsigned_abs(),
-        ))
+        let next_due_at = counter_at.map_or(job_at, |at| at.min(job_at));
+        let delay_ms = next_due_at.ms_since(self.state.now()).clamp(0, SWEEP_MS);
+        Ok(Duration::from_millis(delay_ms.unsigned_abs()))
     }
 
+    /// Starts the grace period of the claims whose node has stopped writing its heartbeat.
     async fn free_orphans(&self) -> StoreResult<()> {
-        // On a single node, another holder with this name is this node before its restart.
-        let name = if self.state.context.cluster.is_alone() {
+        // On a single node, another heartbeat row with this node's name must be from before a
+        // restart, so its claims are recovered at once.
+        let restarted_node_name = if self.state.context.cluster.is_alone() {
             self.state.context.cluster.me().name.clone()
         } else {
             "".into()
         };
 
-        let me = self.state.workers.lock().holder;
+        let own_holder_id = self.state.workers.lock().holder;
         let silent_since = self.state.now().plus_ms(-DEAD_MS);
 
-        // After an outage of the store, every node's heartbeat is old.
-        let before = if self.state.serving().since <= silent_since {
+        // After an outage of the store, every node's heartbeat is old. Heartbeats therefore count
+        // as expired only if this node has reached the store for the entire timeout.
+        let expired_before = if self.state.serving().since <= silent_since {
             silent_since
         } else {
             Timestamp::default()
@@ -225,68 +258,76 @@ impl Sweeper {
             .state
             .context
             .store
-            .orphans(me, before, name, 20 * BATCH_MAX)
+            .orphans(
+                own_holder_id,
+                expired_before,
+                restarted_node_name,
+                20 * BATCH_MAX,
+            )
             .await?;
 
         let until = self.state.grace_until();
-        let lost = |Orphan { task, holder, load }| {
-            (
-                task,
-                Event::HolderLost {
-                    holder,
-                    until,
-                    load,
-                },
-            )
+        let to_event = |Orphan { task, holder, load }| {
+            let event = Event::HolderLost {
+                holder,
+                until,
+                load,
+            };
+            (task, event)
         };
 
         self.queues
             .calls
-            .apply_all(orphans.into_iter().map(lost).collect())
+            .apply_all(orphans.into_iter().map(to_event).collect())
             .await;
         Ok(())
     }
 
-    /// Polls all lanes at once. That scans dead rows, so the interval grows with its duration.
+    /// Regularly reads the lowest position of every lane that has workers on this node. The query
+    /// also scans the index entries of deleted rows, so the interval grows with the query's
+    /// duration.
     async fn poll(&self) {
         let failures = FailureLog::new("queue polls");
-        for nth in 0_u64.. {
+        for poll_number in 0_u64.. {
             let lanes = self.state.workers.lock().planner.lanes();
             let began_ms = self.state.monotonic_ms();
             if !lanes.is_empty() {
-                let found = self
+                let positions = self
                     .state
                     .context
                     .store
-                    .lowest_positions(lanes, nth.is_multiple_of(THOROUGH_EVERY))
+                    .lowest_positions(lanes, poll_number.is_multiple_of(THOROUGH_EVERY))
                     .await;
-                self.state
-                    .send(Command::Polled(failures.note(found).unwrap_or_default()));
+                self.state.send(Command::Polled(
+                    failures.note(positions).unwrap_or_default(),
+                ));
             }
 
-            let took = Duration::from_millis(self.state.monotonic_ms() - began_ms);
-            tokio::time::sleep((20 * took).clamp(SECOND, 10 * SECOND)).await;
+            let duration = Duration::from_millis(self.state.monotonic_ms() - began_ms);
+            tokio::time::sleep((20 * duration).clamp(SECOND, 10 * SECOND)).await;
         }
     }
 
     async fn handle_changed_agents(&self) -> StoreResult<()> {
-        let changed = std::mem::take(&mut *self.state.changed_agents.lock());
-        if !changed.is_empty() {
-            let checked = self.check_agents(changed.iter().copied().collect()).await;
-            checked.inspect_err(|_| self.state.changed_agents.lock().extend(changed))?;
+        let changed_agents = std::mem::take(&mut *self.state.changed_agents.lock());
+        if !changed_agents.is_empty() {
+            let checked = self
+                .check_agents(changed_agents.iter().copied().collect())
+                .await;
+            checked.inspect_err(|_| self.state.changed_agents.lock().extend(changed_agents))?;
         }
 
-        let rated = std::mem::take(&mut *self.state.rated_agents.lock());
-        let rated: Vec<AgentId> = rated
+        let rated_agents = std::mem::take(&mut *self.state.rated_agents.lock());
+        let rated_agents: Vec<AgentId> = rated_agents
             .into_iter()
             .filter(|agent| self.online.contains(*agent))
             .collect();
-        if !rated.is_empty() {
+        if !rated_agents.is_empty() {
             for candidate in self
                 .state
                 .context
                 .store
-                .candidates(rated, self.state.now())
+                .candidates(rated_agents, self.state.now())
                 .await?
                 .into_values()
             {
@@ -297,12 +338,14 @@ impl Sweeper {
         Ok(())
     }
 
-    /// Refreshes the lanes of these agents' workers, and revokes claims they no longer qualify for.
+    /// Updates the lanes of these agents' workers, and revokes the claims for which the agents no
+    /// longer qualify.
     async fn check_agents(&self, mut agents: Vec<AgentId>) -> StoreResult<()> {
         let claims = self.state.context.store.claims_of(agents.clone()).await?;
-        let mut concerned = self.state.workers.lock().agents();
-        concerned.extend(claims.iter().map(|(_, agent, _)| *agent));
-        agents.retain(|agent| concerned.contains(agent));
+        let mut active_agents = self.state.workers.lock().agents();
+        active_agents.extend(claims.iter().map(|(_, agent, _)| *agent));
+        agents.retain(|agent| active_agents.contains(agent));
+
         let candidates = self
             .state
             .context
@@ -310,14 +353,15 @@ impl Sweeper {
             .candidates(agents, self.state.now())
             .await?;
 
-        let unfit = claims.into_iter().filter(|(_, agent, capability)| {
+        let disqualified_claims = claims.into_iter().filter(|(_, agent, capability)| {
             candidates
                 .get(agent)
-                .is_some_and(|known| !known.may_keep(capability))
+                .is_some_and(|candidate| !candidate.may_keep(capability))
         });
-        let events = unfit
-            .map(|(task, agent, _)| (task, Event::Disqualify(agent)))
+        let events = disqualified_claims
+            .map(|(task_id, agent, _)| (task_id, Event::Disqualify(agent)))
             .collect();
+
         self.state
             .send(Command::Refresh(candidates.into_values().collect()));
         self.queues.calls.apply_all(events).await;

@@ -1,31 +1,35 @@
-//! Tracks since when this node has been able to hear workers. A start, a drain, a pause and an
-//! outage of the store all look the same from here: a time in which the node got no answer from the
-//! store.
+//! Tracks since when this node has been serving workers without interruption. A worker must not
+//! lose its claim because the node was unreachable, so claim timeouts restart after each
+//! interruption.
 //!
-//! A node judges by its own time alone. One that has served all along expires claims as usual, and
-//! one that has just come back starts their timeouts anew. In a cluster that can give a dead worker
-//! one more lease, but it needs no agreement between nodes and no writes while idle.
+//! A restart, a pause of the process and an outage of the store are all detected in the same way:
+//! as a period without a response from the store. A node that is shutting down counts as
+//! interrupted too.
+//!
+//! Each node considers only its own interruptions. In a cluster, this can give a dead worker one
+//! more lease period, but it needs no agreement between nodes and no writes while the node is idle.
 
 use muster_protocol::base::time::Timestamp;
 
-/// The store is asked at least once a second, so a longer silence than this is a break.
+/// A longer gap between two responses from the store counts as an interruption. The node queries
+/// the store at least once a second.
 const BREAK_MS: u64 = 3_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Uptime {
     since: Timestamp,
-    /// When the store last answered; `None` after a failure.
+    /// When the store last responded, or `None` after a failure.
     answered_at_ms: Option<u64>,
     is_draining: bool,
 }
 
 impl Uptime {
-    /// When the last break ended: `now`, if it has not.
+    /// Returns when the last interruption ended, or `now` if it has not ended.
     pub fn since(&self, now: Timestamp, elapsed_ms: u64) -> Timestamp {
-        let is_unbroken = self
+        let is_uninterrupted = self
             .answered_at_ms
             .is_some_and(|at_ms| at_ms.abs_diff(elapsed_ms) <= BREAK_MS);
-        if is_unbroken && !self.is_draining {
+        if is_uninterrupted && !self.is_draining {
             self.since.min(now)
         } else {
             now
@@ -41,7 +45,8 @@ impl Uptime {
         self.answered_at_ms = None;
     }
 
-    /// A draining node accepts no connection, so a worker cannot come back to it.
+    /// Marks the node as shutting down. It accepts no more connections, so workers cannot reconnect
+    /// to it.
     pub const fn drain(&mut self) {
         self.is_draining = true;
     }

@@ -1,4 +1,10 @@
-//! The workers on this node, and the claims that their sockets hold.
+//! Tracks the workers on this node, and the tasks that their sockets have claimed. A worker is
+//! either a socket or one HTTP request that waits for tasks.
+//!
+//! The store decides about claims, and this table is updated after each *batch* (one transaction
+//! over many queued tasks). A *job* is a queue entry, usually a task, and a *lane* is one queue of
+//! jobs. A stored claim refers to the node's heartbeat row by its *holder id*, so that other nodes
+//! can recover the claim if this node dies.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -18,23 +24,24 @@ use tokio::sync::mpsc;
 use super::caller::{Answered, Renewal};
 use crate::runtime::reply::Reply;
 
-/// What a worker wants to claim.
+/// Describes which jobs a worker wants to claim, and how many at once.
 #[derive(Default)]
 pub(super) struct Demand {
     pub slots: usize,
     pub filter: Arc<WorkFilter>,
-    /// Lanes that follow from the worker's agent's record.
+    /// The lanes that the worker's agent may claim from.
     pub lanes: Vec<Lane>,
-    /// The names of the capabilities that `lanes` stand for.
+    /// The names of the capabilities of those lanes.
     pub capabilities: Arc<[String]>,
-    /// The lane of the tasks that name the worker's agent, or the lane of the worker's group.
+    /// The lane of the tasks that are addressed to the worker's agent. For a realtime subscriber,
+    /// this is the lane of its consumer group.
     pub own_lane: Option<Lane>,
     pub lease_ms: Option<i64>,
 }
 
 pub(super) struct Registration {
     agent: AgentId,
-    /// `false` for a request, which is unregistered after its first claims.
+    /// `false` for an HTTP request, which is unregistered as soon as it has claimed jobs.
     is_socket: bool,
     sender: mpsc::Sender<WorkerEvent>,
     demand: Demand,
@@ -59,21 +66,24 @@ pub(super) struct Capacity {
     pub free_slots: usize,
 }
 
-/// A claim held by a local socket.
+/// A claim that a socket on this node holds.
 #[derive(Clone, Copy)]
 pub(super) struct HeldClaim {
     pub worker: u64,
     pub agent: AgentId,
     pub attempt: u32,
     pub heard_at: Timestamp,
-    /// Inactivity timeout; `None` while the task waits for input from its client.
+    /// The inactivity timeout, or `None` while the task waits for input from its client.
     quiet_ms: Option<i64>,
-    /// The worker has ended the claim, but that is not committed yet.
+    /// Whether the worker has asked to end the claim, in a batch that has not committed yet.
     pub is_ending: bool,
     pub input_bytes: usize,
+    /// Set if the job may have crashed an earlier worker. The value limits how many such jobs one
+    /// worker may run at once.
     suspect_limit: Option<u32>,
-    /// The most that its worker has held meanwhile. Claims that are lost together do not all end in
-    /// one batch.
+    /// The highest load that the worker has had during this claim. After a crash, it shows whether
+    /// another job could have been the cause. The current load would be too low, because the claims
+    /// of a crashed worker can end in different batches.
     peak: Load,
 }
 
@@ -81,7 +91,7 @@ pub(super) struct HeldClaim {
 pub enum WorkerEvent {
     /// The worker has claimed this job.
     Assigned(Arc<Job>),
-    /// The worker's claim on this attempt was revoked.
+    /// The worker's claim on this attempt of the task was revoked.
     Revoked(TaskId, u32, Reason),
 }
 
@@ -95,6 +105,7 @@ pub(super) struct WorkerTable {
     workers: HashMap<u64, Box<Registration>>,
     pub held: HashMap<TaskId, HeldClaim>,
     held_by_agent: HashMap<AgentId, usize>,
+    /// The events that wait for the next batch.
     pub events: VecDeque<(TaskId, Event, Reply<Answered>)>,
     pub renewals: HashMap<TaskId, Renewal>,
     /// Whether a batch is in flight, or has ended with an unknown outcome.
@@ -109,62 +120,62 @@ impl WorkerTable {
         }
     }
 
-    fn push_event(&mut self, task: TaskId, event: Event) {
-        self.events.push_back((task, event, Reply::NOBODY));
+    fn push_event(&mut self, task_id: TaskId, event: Event) {
+        self.events.push_back((task_id, event, Reply::NOBODY));
     }
 
-    pub fn register(&mut self, worker: u64, registration: Box<Registration>) {
-        self.workers.insert(worker, registration);
+    pub fn register(&mut self, worker_id: u64, registration: Box<Registration>) {
+        self.workers.insert(worker_id, registration);
     }
 
-    pub fn ready(&mut self, worker: u64, demand: Demand) {
-        let Some(registration) = self.workers.get_mut(&worker) else {
+    pub fn ready(&mut self, worker_id: u64, demand: Demand) {
+        let Some(registration) = self.workers.get_mut(&worker_id) else {
             return;
         };
 
-        self.planner.register(
-            worker,
-            demand
-                .lanes
-                .iter()
-                .copied()
-                .chain(demand.own_lane)
-                .collect(),
-        );
+        let lanes = demand
+            .lanes
+            .iter()
+            .copied()
+            .chain(demand.own_lane)
+            .collect();
+        self.planner.register(worker_id, lanes);
         registration.demand = demand;
-        self.count_free(worker);
+        self.count_free(worker_id);
     }
 
+    /// Recomputes the lanes of these agents' workers.
     pub fn refresh(&mut self, candidates: &[Candidate]) {
         let candidates: HashMap<_, _> = candidates
             .iter()
             .map(|candidate| (candidate.agent.id, candidate))
             .collect();
-        let changed = self
-            .workers
-            .iter_mut()
-            .filter_map(|(worker, registration)| {
-                let candidate = candidates.get(&registration.agent)?;
-                let lanes = candidate.lanes(&registration.demand.filter);
-                let capabilities = candidate
-                    .capabilities(&registration.demand.filter)
-                    .cloned()
-                    .collect();
 
-                (lanes != registration.demand.lanes).then(|| {
-                    (
-                        *worker,
-                        Demand {
-                            lanes,
-                            capabilities,
-                            ..std::mem::take(&mut registration.demand)
-                        },
-                    )
-                })
-            });
+        let mut changed_demands = Vec::new();
+        for (worker_id, registration) in &mut self.workers {
+            let Some(candidate) = candidates.get(&registration.agent) else {
+                continue;
+            };
 
-        for (worker, demand) in changed.collect::<Vec<_>>() {
-            self.ready(worker, demand);
+            let lanes = candidate.lanes(&registration.demand.filter);
+            if lanes == registration.demand.lanes {
+                continue;
+            }
+
+            let capabilities = candidate
+                .capabilities(&registration.demand.filter)
+                .cloned()
+                .collect();
+            let demand = Demand {
+                lanes,
+                capabilities,
+                ..std::mem::take(&mut registration.demand)
+            };
+            changed_demands.push((*worker_id, demand));
+        }
+
+        for (worker_id, demand) in changed_demands {
+            self.ready(worker_id, demand);
         }
     }
 
@@ -175,14 +186,14 @@ impl WorkerTable {
             .collect()
     }
 
-    /// The capabilities and free slots of each worker that these agents have, unless it takes no
-    /// work.
-    pub fn capacities(&self, is_wanted: impl Fn(AgentId) -> bool) -> Vec<Capacity> {
-        let wanted = self.workers.iter().filter(|(_, registration)| {
-            registration.demand.slots > 0 && is_wanted(registration.agent)
+    /// Returns the capabilities and free slots of each worker of the matching agents. Workers with
+    /// zero slots are left out.
+    pub fn capacities(&self, includes_agent: impl Fn(AgentId) -> bool) -> Vec<Capacity> {
+        let matching_workers = self.workers.iter().filter(|(_, registration)| {
+            registration.demand.slots > 0 && includes_agent(registration.agent)
         });
-        wanted
-            .map(|(worker, registration)| {
+        matching_workers
+            .map(|(worker_id, registration)| {
                 let Demand {
                     capabilities,
                     filter,
@@ -191,136 +202,136 @@ impl WorkerTable {
                 Capacity {
                     capabilities: capabilities.clone(),
                     filter: filter.clone(),
-                    free_slots: self.planner.free(*worker),
+                    free_slots: self.planner.free(*worker_id),
                 }
             })
             .collect()
     }
 
-    pub fn claims_of(&self, worker: u64) -> Vec<(TaskId, u32)> {
+    /// Returns the task id and the attempt number of each of a worker's claims.
+    pub fn claims_of(&self, worker_id: u64) -> Vec<(TaskId, u32)> {
         let tasks = self
             .workers
-            .get(&worker)
+            .get(&worker_id)
             .into_iter()
             .flat_map(|registration| &registration.held);
         tasks
-            .filter_map(|task| Some((*task, self.held.get(task)?.attempt)))
+            .filter_map(|task_id| Some((*task_id, self.held.get(task_id)?.attempt)))
             .collect()
     }
 
-    /// Unregisters a worker. It may reconnect and resume its claims before `until`.
-    pub fn unregister(&mut self, worker: u64, until: Timestamp) {
-        self.planner.unregister(worker);
-        for task in self
+    /// Unregisters a worker. The worker may reconnect and resume its claims until `grace_until`.
+    pub fn unregister(&mut self, worker_id: u64, grace_until: Timestamp) {
+        self.planner.unregister(worker_id);
+        for task_id in self
             .workers
-            .remove(&worker)
+            .remove(&worker_id)
             .into_iter()
             .flat_map(|registration| registration.held)
         {
-            if let Some(held) = self.forget(task) {
-                let HeldClaim {
-                    heard_at,
-                    peak: load,
-                    ..
-                } = held;
-                self.push_event(
-                    task,
-                    Event::SocketLost {
-                        socket: worker,
-                        heard_at,
-                        until,
-                        load,
-                    },
-                );
+            if let Some(claim) = self.forget(task_id) {
+                let event = Event::SocketLost {
+                    socket: worker_id,
+                    heard_at: claim.heard_at,
+                    until: grace_until,
+                    load: claim.peak,
+                };
+                self.push_event(task_id, event);
             }
         }
     }
 
-    /// Ends the requests whose wait is over, if there is no work for them or the store cannot say.
+    /// Ends the HTTP requests whose wait time is over, if no job is available for them or the store
+    /// has failed.
     pub fn end_waits(&mut self, has_store_failed: bool, now: Timestamp) {
-        let is_done = |worker: &u64| has_store_failed || self.planner.has_nothing_for(*worker);
-        let done: Vec<u64> = self.planner.finishing().filter(is_done).collect();
-        for worker in done {
-            self.unregister(worker, now);
+        let is_done =
+            |worker_id: &u64| has_store_failed || self.planner.has_nothing_for(*worker_id);
+        let finished_workers: Vec<u64> = self.planner.finishing().filter(is_done).collect();
+        for worker_id in finished_workers {
+            self.unregister(worker_id, now);
         }
     }
 
-    pub fn note_refusal(&mut self, worker: u64, why: &str) {
+    pub fn note_refusal(&mut self, worker_id: u64, reason: &str) {
         let Some(agent) = self
             .workers
-            .get(&worker)
+            .get(&worker_id)
             .map(|registration| registration.agent)
         else {
             return;
         };
-        for (task, _) in self.claims_of(worker) {
-            self.push_event(task, Event::Refused(agent, why.to_owned()));
+
+        for (task_id, _) in self.claims_of(worker_id) {
+            self.push_event(task_id, Event::Refused(agent, reason.to_owned()));
         }
     }
 
     fn load(&self, registration: &Registration) -> Load {
-        let held = registration
+        let claims = registration
             .held
             .iter()
-            .filter_map(|task| self.held.get(task));
+            .filter_map(|task_id| self.held.get(task_id));
         Load::of(
-            held.filter(|held| !held.is_ending)
-                .map(|held| held.suspect_limit),
+            claims
+                .filter(|claim| !claim.is_ending)
+                .map(|claim| claim.suspect_limit),
         )
     }
 
-    fn note_peak(&mut self, worker: u64) {
-        let Some(registration) = self.workers.get(&worker) else {
+    fn note_peak(&mut self, worker_id: u64) {
+        let Some(registration) = self.workers.get(&worker_id) else {
             return;
         };
+
         let load = self.load(registration);
-        for task in &registration.held {
+        for task_id in &registration.held {
             self.held
-                .entry(*task)
-                .and_modify(|held| held.peak = held.peak.peak(load));
+                .entry(*task_id)
+                .and_modify(|claim| claim.peak = claim.peak.peak(load));
         }
     }
 
-    fn count_free(&mut self, worker: u64) {
-        let Some(registration) = self.workers.get(&worker) else {
+    fn count_free(&mut self, worker_id: u64) {
+        let Some(registration) = self.workers.get(&worker_id) else {
             return;
         };
-        let busy = self.load(registration).claims as usize;
-        self.planner
-            .set_free(worker, registration.demand.slots.saturating_sub(busy));
+        let busy_slots = self.load(registration).claims as usize;
+        self.planner.set_free(
+            worker_id,
+            registration.demand.slots.saturating_sub(busy_slots),
+        );
     }
 
-    fn forget(&mut self, task: TaskId) -> Option<HeldClaim> {
-        let held = self.held.remove(&task)?;
+    fn forget(&mut self, task_id: TaskId) -> Option<HeldClaim> {
+        let claim = self.held.remove(&task_id)?;
         self.workers
-            .entry(held.worker)
-            .and_modify(|registration| _ = registration.held.remove(&task));
-        let left = self
-            .held_by_agent
-            .remove(&held.agent)
-            .filter(|count| *count > 1);
-        self.held_by_agent
-            .extend(left.map(|count| (held.agent, count - 1)));
-        self.count_free(held.worker);
-        if held.suspect_limit.is_some() {
-            self.planner.rescan(held.worker);
+            .entry(claim.worker)
+            .and_modify(|registration| _ = registration.held.remove(&task_id));
+
+        if let Some(count) = self.held_by_agent.remove(&claim.agent)
+            && count > 1
+        {
+            self.held_by_agent.insert(claim.agent, count - 1);
         }
-        Some(held)
+
+        self.count_free(claim.worker);
+
+        // The worker may have skipped other jobs that are suspected of crashing workers, and can
+        // now take one.
+        if claim.suspect_limit.is_some() {
+            self.planner.rescan(claim.worker);
+        }
+        Some(claim)
     }
 
-    /// Queues a check with the store that a local claim is still valid.
-    pub fn confirm(&mut self, task: TaskId) {
-        if let Some(held) = self.held.get(&task) {
-            self.push_event(
-                task,
-                Event::Confirm(
-                    Socket {
-                        holder: self.holder,
-                        id: held.worker,
-                    },
-                    held.heard_at,
-                ),
-            );
+    /// Queues an event that checks with the store whether a local claim is still valid.
+    pub fn confirm(&mut self, task_id: TaskId) {
+        if let Some(claim) = self.held.get(&task_id) {
+            let socket = Socket {
+                holder: self.holder,
+                id: claim.worker,
+            };
+            self.push_event(task_id, Event::Confirm(socket, claim.heard_at));
         }
     }
 
@@ -328,92 +339,91 @@ impl WorkerTable {
         self.events
             .retain(|(_, event, _)| !matches!(event, Event::Confirm(..)));
         self.renewals.clear();
-        self.held
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|task| self.confirm(task));
+
+        let task_ids: Vec<TaskId> = self.held.keys().copied().collect();
+        for task_id in task_ids {
+            self.confirm(task_id);
+        }
     }
 
+    /// Checks the claims whose inactivity timeout has passed. Silence before `serving_since` does
+    /// not count, because this node was unreachable then.
     pub fn confirm_silent(&mut self, now: Timestamp, serving_since: Timestamp) {
-        let is_silent = |held: &HeldClaim| {
-            held.quiet_ms
-                .is_some_and(|ms| held.heard_at.max(serving_since).plus_ms(ms) <= now)
+        let is_silent = |claim: &HeldClaim| {
+            claim
+                .quiet_ms
+                .is_some_and(|ms| claim.heard_at.max(serving_since).plus_ms(ms) <= now)
         };
-        let silent: Vec<TaskId> = self
+        let silent_task_ids: Vec<TaskId> = self
             .held
             .iter()
-            .filter(|(_, held)| is_silent(held))
-            .map(|(task, _)| *task)
+            .filter(|(_, claim)| is_silent(claim))
+            .map(|(task_id, _)| *task_id)
             .collect();
-        silent.into_iter().for_each(|task| self.confirm(task));
+
+        for task_id in silent_task_ids {
+            self.confirm(task_id);
+        }
     }
 
-    /// Switches to a new holder id after a transaction with an unknown outcome. Claims that this
-    /// node does not confirm stay with the dead holder and are recovered.
+    /// Switches to a new holder id after a transaction whose outcome is unknown. The node then
+    /// confirms the claims that it knows of. Any others keep the old id, and are recovered like the
+    /// claims of a dead node.
     pub fn replace_holder(&mut self, holder: u64) {
         self.holder = holder;
         self.heartbeat_at = None;
-        self.held
-            .values_mut()
-            .for_each(|held| held.is_ending = false);
-        self.workers
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|worker| self.count_free(worker));
+
+        for claim in self.held.values_mut() {
+            claim.is_ending = false;
+        }
+
+        let worker_ids: Vec<u64> = self.workers.keys().copied().collect();
+        for worker_id in worker_ids {
+            self.count_free(worker_id);
+        }
+
         self.confirm_all();
     }
 
-    /// Adds an event to a batch. The slot of a claim that it ends is filled in the same
-    /// transaction.
-    pub fn add_event(&mut self, batch: &mut Batch, task: TaskId, mut event: Event) {
-        if let Event::Claim(
-            Worker {
-                socket: Some(socket),
-                ..
-            },
-            _,
-        )
-        | Event::Call(
-            Worker {
-                socket: Some(socket),
-                ..
-            },
-            ..,
-        ) = &mut event
+    /// Adds an event to a batch. If the event ends a claim, the worker's slot counts as free at
+    /// once, so that the same transaction can assign the next job.
+    pub fn add_event(&mut self, batch: &mut Batch, task_id: TaskId, mut event: Event) {
+        if let Event::Claim(caller, _) | Event::Call(caller, ..) = &mut event
+            && let Some(socket) = &mut caller.socket
         {
             socket.holder = self.holder;
         }
 
-        if let (Event::Call(worker, attempt, act), Some(held)) =
-            (&mut event, self.held.get_mut(&task))
-            && act.ends_claim()
-            && worker.socket.is_some_and(|socket| socket.id == held.worker)
-            && attempt.is_none_or(|attempt| attempt == held.attempt)
+        if let Event::Call(caller, attempt, action) = &mut event
+            && let Some(claim) = self.held.get_mut(&task_id)
+            && action.ends_claim()
+            && caller
+                .socket
+                .is_some_and(|socket| socket.id == claim.worker)
+            && attempt.is_none_or(|attempt| attempt == claim.attempt)
         {
-            if let Act::Interrupt(load) = act {
-                *load = held.peak;
+            if let Act::Interrupt(load) = action {
+                *load = claim.peak;
             }
-            held.is_ending = true;
-            let worker = held.worker;
-            self.count_free(worker);
+            claim.is_ending = true;
+            let worker_id = claim.worker;
+            self.count_free(worker_id);
         }
 
-        batch.events.push((task, event));
+        batch.events.push((task_id, event));
     }
 
-    /// Adds to a batch the workers with free slots: to scan their lanes, or to take its new tasks.
+    /// Adds the workers with free slots to a batch, so that the batch can assign stored jobs or its
+    /// new tasks to them.
     pub fn add_free_workers(&mut self, batch: &mut Batch) {
         batch.scans = self.planner.plan();
-        let mut new_tasks: HashMap<Lane, usize> = HashMap::new();
+
+        let mut new_task_counts: HashMap<Lane, usize> = HashMap::new();
         for job in batch.additions().filter(|job| job.needs_position()) {
-            *new_tasks.entry(job.lane).or_default() += 1;
+            *new_task_counts.entry(job.lane).or_default() += 1;
         }
 
-        for (lane, count) in new_tasks {
+        for (lane, count) in new_task_counts {
             batch
                 .idle
                 .insert(lane, self.planner.idle_workers(lane, count));
@@ -435,7 +445,7 @@ impl WorkerTable {
                 holder: self.holder,
                 id: *id,
             });
-            let worker = FreeWorker {
+            let free_worker = FreeWorker {
                 worker: Worker { agent, socket },
                 lease_ms: registration.demand.lease_ms,
                 filter: registration.demand.filter.clone(),
@@ -443,12 +453,14 @@ impl WorkerTable {
                 load: self.load(registration),
             };
 
-            batch.workers.insert(*id, worker);
+            batch.workers.insert(*id, free_worker);
             batch
                 .claims
                 .insert(agent, self.held_by_agent.get(&agent).copied().unwrap_or(0));
         }
 
+        // This table does not track the claims of HTTP requests, so the store has to count the
+        // claims of their agents.
         for free in batch
             .workers
             .values()
@@ -458,8 +470,8 @@ impl WorkerTable {
         }
     }
 
-    /// Records the claims that a batch has begun or ended. Returns what the workers are to be
-    /// notified of.
+    /// Records the claims that a batch has begun or ended. Returns the events to send, each with
+    /// its worker's id.
     pub fn record_claims(
         &mut self,
         batch: &Batch,
@@ -467,15 +479,16 @@ impl WorkerTable {
         grace_until: Timestamp,
     ) -> Vec<(u64, WorkerEvent)> {
         let mut events = Vec::new();
-        for (task, _) in &batch.events {
-            match result.jobs.get(task) {
+        for (task_id, _) in &batch.events {
+            match result.jobs.get(task_id) {
                 Some(job) => events.extend(self.reconcile(job, grace_until)),
-                None => _ = self.forget(*task),
+                None => _ = self.forget(*task_id),
             }
         }
 
-        // A descendant's questions stop the inactivity timer of a task that no event names, and
-        // answers start it again.
+        // A task's inactivity timer stops while one of its descendants has an open question, and
+        // restarts with the answer. A task with children can therefore change without an event of
+        // its own.
         for job in result
             .jobs
             .values()
@@ -486,96 +499,106 @@ impl WorkerTable {
             }
         }
 
-        for (worker, task) in &result.assigned {
-            let Some(job) = result.jobs.get(task) else {
+        for (worker_id, task_id) in &result.assigned {
+            let Some(job) = result.jobs.get(task_id) else {
                 continue;
             };
             events.extend(self.reconcile(job, grace_until));
-            events.push((*worker, WorkerEvent::Assigned(job.clone())));
+            events.push((*worker_id, WorkerEvent::Assigned(job.clone())));
         }
 
         events
     }
 
-    /// Ends the requests that have their claims, and records what the scans found.
+    /// Unregisters the HTTP requests that have claimed jobs, and passes the results of the batch's
+    /// scans to the planner.
     pub fn finish_batch(&mut self, batch: &Batch, result: &BatchResult, grace_until: Timestamp) {
         for (id, _) in &result.assigned {
             if batch
                 .workers
                 .get(id)
-                .is_some_and(|free| free.worker.socket.is_none())
+                .is_some_and(|free_worker| free_worker.worker.socket.is_none())
             {
                 self.unregister(*id, grace_until);
             }
         }
 
-        for (scan, found) in batch.scans.iter().zip(&result.scanned) {
-            if let Some(found) = found {
-                self.planner.scanned(scan, *found);
+        for (scan, scan_result) in batch.scans.iter().zip(&result.scanned) {
+            if let Some(scan_result) = scan_result {
+                self.planner.scanned(scan, *scan_result);
             }
         }
+
         self.has_unconfirmed_batch = false;
     }
 
-    /// Updates the table from a job's stored state. Returns the revocation to send to a worker, if
-    /// any.
+    /// Updates the table from a job's stored state. If a local worker has lost its claim, returns
+    /// the revocation to send to that worker.
     fn reconcile(&mut self, job: &Job, grace_until: Timestamp) -> Option<(u64, WorkerEvent)> {
-        let claim = job.work.held();
+        let stored_claim = job.work.held();
         let attempt = job.work.attempt;
-        let socket = claim.and_then(|claim| claim.socket);
-        let is_here = claim.is_some_and(|claim| claim.hold == Hold::Socket(self.holder));
-        let quiet_ms = (!job.work.waits_for_input()).then_some(job.work.policy.quiet_ms);
+        let socket_id = stored_claim.and_then(|stored_claim| stored_claim.socket);
+        let is_on_this_node =
+            stored_claim.is_some_and(|stored_claim| stored_claim.hold == Hold::Socket(self.holder));
+        let inactivity_ms = (!job.work.waits_for_input()).then_some(job.work.policy.quiet_ms);
         if !job.effects.is_empty() {
             self.renewals.remove(&job.id);
         }
 
-        if let (Some(held), Some(claim)) = (self.held.get_mut(&job.id), claim)
-            && (Some(held.worker), held.attempt) == (socket, attempt)
+        // The table already knows this claim, so only its timers are updated.
+        if let Some(local_claim) = self.held.get_mut(&job.id)
+            && let Some(stored_claim) = stored_claim
+            && socket_id == Some(local_claim.worker)
+            && attempt == local_claim.attempt
         {
-            held.heard_at = held.heard_at.max(claim.heard_at);
-            held.quiet_ms = quiet_ms;
+            local_claim.heard_at = local_claim.heard_at.max(stored_claim.heard_at);
+            local_claim.quiet_ms = inactivity_ms;
 
-            // The call that was to end the claim has been refused.
-            if std::mem::take(&mut held.is_ending) {
-                let worker = held.worker;
-                self.count_free(worker);
+            // If the worker had asked to end the claim, that request was rejected.
+            if std::mem::take(&mut local_claim.is_ending) {
+                let worker_id = local_claim.worker;
+                self.count_free(worker_id);
             }
 
-            if !is_here {
+            if !is_on_this_node {
                 self.confirm(job.id);
             }
             return None;
         }
 
-        let before = self.forget(job.id);
-        if let (Some(claim), Some(worker), true) = (claim, socket, is_here) {
+        let previous_claim = self.forget(job.id);
+        if is_on_this_node
+            && let Some(stored_claim) = stored_claim
+            && let Some(worker_id) = socket_id
+        {
             let Claim {
                 agent, heard_at, ..
-            } = claim;
-            if let Some(registration) = self.workers.get_mut(&worker) {
+            } = stored_claim;
+            if let Some(registration) = self.workers.get_mut(&worker_id) {
                 registration.held.insert(job.id);
-                let held = HeldClaim {
+                let local_claim = HeldClaim {
                     input_bytes: job.input_bytes,
-                    worker,
+                    worker: worker_id,
                     agent,
                     attempt,
                     heard_at,
-                    quiet_ms,
+                    quiet_ms: inactivity_ms,
                     is_ending: false,
                     suspect_limit: job.work.suspect_limit(),
                     peak: Load::default(),
                 };
 
-                self.held.insert(job.id, held);
-                self.note_peak(worker);
+                self.held.insert(job.id, local_claim);
+                self.note_peak(worker_id);
                 *self.held_by_agent.entry(agent).or_default() += 1;
-                self.count_free(worker);
+                self.count_free(worker_id);
             } else {
+                // The worker has disconnected while the batch was running.
                 let load = Load::default();
                 self.push_event(
                     job.id,
                     Event::SocketLost {
-                        socket: worker,
+                        socket: worker_id,
                         heard_at,
                         until: grace_until,
                         load,
@@ -584,27 +607,28 @@ impl WorkerTable {
             }
         }
 
-        let before = before.filter(|before| !before.is_ending)?;
+        let previous_claim = previous_claim.filter(|previous_claim| !previous_claim.is_ending)?;
+        let reason = job.why_revoked(previous_claim.attempt)?;
         Some((
-            before.worker,
-            WorkerEvent::Revoked(job.id, before.attempt, job.why_revoked(before.attempt)?),
+            previous_claim.worker,
+            WorkerEvent::Revoked(job.id, previous_claim.attempt, reason),
         ))
     }
 
-    /// Sends a worker an event. If its channel is full or closed, zeroes its slots and releases the
-    /// new claim.
-    pub fn notify(&mut self, worker: u64, event: WorkerEvent) {
-        let Some(registration) = self.workers.get_mut(&worker) else {
+    /// Sends an event to a worker. If the worker's channel is full or closed, the worker gets no
+    /// more jobs, and an undelivered claim is released.
+    pub fn notify(&mut self, worker_id: u64, event: WorkerEvent) {
+        let Some(registration) = self.workers.get_mut(&worker_id) else {
             return;
         };
-        let Err(refused) = registration.sender.try_send(event) else {
+        let Err(send_error) = registration.sender.try_send(event) else {
             return;
         };
 
         registration.demand.slots = 0;
-        if let WorkerEvent::Assigned(job) = refused.into_inner() {
+        if let WorkerEvent::Assigned(job) = send_error.into_inner() {
             self.push_event(job.id, Event::Undelivered(job.work.attempt));
         }
-        self.count_free(worker);
+        self.count_free(worker_id);
     }
 }

@@ -1,4 +1,5 @@
-//! Registers a worker with the queues, for the life of a connection or for one request.
+//! Registers a worker with the queues, either for the life of a socket or for one HTTP request. A
+//! *lane* is one queue of tasks that need the same capability.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,10 +23,11 @@ use super::command::Command;
 use super::state::{QueueState, new_id};
 use super::worker_table::{Demand, Registration, WorkerEvent};
 
-/// Capacity of a worker's event channel: several times its slots.
+/// The capacity of a worker's event channel, which is several times the maximum number of slots.
 const EVENTS_MAX: usize = 2_048;
 
-/// A worker's registration. Dropping it starts the grace period of its claims.
+/// A registered worker. Dropping the handle unregisters the worker, and starts the grace period in
+/// which it can reconnect and keep its claims.
 pub struct WorkerHandle {
     state: Arc<QueueState>,
     calls: Arc<Calls>,
@@ -39,11 +41,11 @@ impl Drop for WorkerHandle {
     }
 }
 
-/// The lanes and filter that a worker claims from.
+/// The lanes from which a worker claims tasks, and its filter on those tasks.
 pub struct WorkSource(Demand);
 
 impl WorkSource {
-    /// The messages of a group.
+    /// Returns the source of the messages for one realtime consumer group.
     #[must_use]
     pub fn of_group(lane: Lane) -> Self {
         Self(Demand {
@@ -57,7 +59,7 @@ impl WorkSource {
         &self.0.capabilities
     }
 
-    /// Excludes tasks that name the worker's agent.
+    /// Excludes the tasks that are addressed to the worker's agent.
     #[must_use]
     pub fn without_named(self) -> Self {
         Self(Demand {
@@ -76,10 +78,11 @@ impl WorkerHandle {
         }
     }
 
-    /// The tasks that this worker's agent is eligible for, narrowed by `filter`.
+    /// Looks up the lanes from which this worker's agent may claim tasks that match `filter`.
     pub async fn source(&self, filter: WorkFilter) -> Result<WorkSource, Refusal> {
         if filter.name.is_some() {
-            // Batches cannot wait for this answer, and need it from the worker's first claim on.
+            // This call caches whether the cluster can store workers' names. The dispatcher cannot
+            // wait for that check, and needs the result from the worker's first claim on.
             self.state
                 .context
                 .upgrades
@@ -87,13 +90,15 @@ impl WorkerHandle {
                 .await?;
         }
 
-        let mut found = self
+        let mut candidates = self
             .state
             .context
             .store
             .candidates(vec![self.agent], self.state.now())
             .await?;
-        let candidate = found.remove(&self.agent).ok_or(ErrorCode::Unauthorized)?;
+        let candidate = candidates
+            .remove(&self.agent)
+            .ok_or(ErrorCode::Unauthorized)?;
         let lanes = candidate.lanes(&filter);
         let capabilities = candidate
             .capabilities(&filter)
@@ -101,21 +106,22 @@ impl WorkerHandle {
             .cloned()
             .collect();
 
-        let own_lane = candidate
+        let private_lane = candidate
             .takes_named(&filter)
             .then_some(*self.agent.as_bytes());
         Ok(WorkSource(Demand {
             lanes,
             capabilities,
-            own_lane,
+            own_lane: private_lane,
             filter: Arc::new(filter),
             ..Demand::default()
         }))
     }
 
-    /// Notes on all the worker's claims that one of its messages was refused unread.
-    pub fn note_refusal(&self, why: String) {
-        self.state.send(Command::Refused(self.id, why));
+    /// Records on all of the worker's claimed tasks why one of its messages was rejected before it
+    /// was parsed.
+    pub fn note_refusal(&self, reason: String) {
+        self.state.send(Command::Refused(self.id, reason));
     }
 
     /// Sets how many claims the worker may hold at once, and what it may claim.
@@ -126,54 +132,62 @@ impl WorkerHandle {
         ));
     }
 
-    /// Takes over the listed claims and releases the worker's others. Returns the listed claims
-    /// that are lost. Leaves the worker with zero slots.
-    pub async fn hold(&self, holding: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
+    /// Moves the listed claims to this worker, for example after a reconnect, and releases the
+    /// worker's other claims. Returns the listed tasks whose claims have been lost. Afterwards, the
+    /// worker has zero slots.
+    pub async fn hold(&self, listed_claims: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
         self.set_slots(0, WorkSource(Demand::default()));
-        let hold = |named: &ClaimRef| {
-            (
-                named.task_id,
-                Event::Call(self.caller().into(), named.attempt, Act::Hold),
-            )
-        };
-        let mut events: Vec<_> = holding.iter().map(hold).collect();
-        let had = self.state.workers.lock().claims_of(self.id);
-        let unnamed = had
-            .into_iter()
-            .filter(|(task, _)| holding.iter().all(|named| named.task_id != *task));
 
-        // Released as the agent rather than as this socket, so that the socket is notified.
+        let to_event = |listed: &ClaimRef| {
+            let event = Event::Call(self.caller().into(), listed.attempt, Act::Hold);
+            (listed.task_id, event)
+        };
+        let mut events: Vec<_> = listed_claims.iter().map(to_event).collect();
+        let current_claims = self.state.workers.lock().claims_of(self.id);
+        let unlisted_claims = current_claims.into_iter().filter(|(task_id, _)| {
+            listed_claims
+                .iter()
+                .all(|listed| listed.task_id != *task_id)
+        });
+
+        // The claims are released in the name of the agent instead of this socket, so that the
+        // socket is notified of their end.
         let agent = Caller::from(self.agent).into();
         let release = Act::Release {
             delay_ms: Some(0),
             message: None,
         };
-        events.extend(
-            unnamed
-                .map(|(task, attempt)| (task, Event::Call(agent, Some(attempt), release.clone()))),
-        );
+        events.extend(unlisted_claims.map(|(task_id, attempt)| {
+            (task_id, Event::Call(agent, Some(attempt), release.clone()))
+        }));
 
-        let mut lost = Vec::new();
-        for (named, answer) in holding.iter().zip(self.calls.apply_all(events).await) {
-            match answer {
+        let mut lost_task_ids = Vec::new();
+        for (listed, result) in listed_claims.iter().zip(self.calls.apply_all(events).await) {
+            match result {
                 Ok(_) => {}
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
-                Err(_) => lost.push(named.task_id),
+                Err(_) => lost_task_ids.push(listed.task_id),
             }
         }
 
-        Ok(lost)
+        Ok(lost_task_ids)
     }
 
-    /// Finds the lost tasks that were cancelled or have missed their deadline.
-    pub async fn reasons_for(&self, lost: &[TaskId]) -> HashMap<TaskId, Reason> {
+    /// Returns the reason for each of these lost claims whose task was cancelled or has missed its
+    /// deadline.
+    pub async fn reasons_for(&self, lost_task_ids: &[TaskId]) -> HashMap<TaskId, Reason> {
         let mut reasons = HashMap::new();
-        for answer in self
+        for result in self
             .calls
-            .apply_all(lost.iter().map(|task| (*task, Event::Tick)).collect())
+            .apply_all(
+                lost_task_ids
+                    .iter()
+                    .map(|task_id| (*task_id, Event::Tick))
+                    .collect(),
+            )
             .await
         {
-            if let Ok((job, attempt)) = answer
+            if let Ok((job, attempt)) = result
                 && job
                     .record()
                     .is_some_and(|record| record.workers.contains(&self.agent))
@@ -188,14 +202,20 @@ impl WorkerHandle {
     }
 }
 
-/// Counts a waiting request against its credential until dropped.
-struct Waiting<'a>(&'a Workers, CredentialId);
+/// Counts a waiting HTTP request against its credential's limit, until this guard is dropped.
+struct Waiting<'a> {
+    workers: &'a Workers,
+    credential: CredentialId,
+}
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.0.waiting.lock();
-        let left = waiting.remove(&self.1).filter(|count| *count > 1);
-        waiting.extend(left.map(|count| (self.1, count - 1)));
+        let mut request_counts = self.workers.waiting.lock();
+        if let Some(count) = request_counts.remove(&self.credential)
+            && count > 1
+        {
+            request_counts.insert(self.credential, count - 1);
+        }
     }
 }
 
@@ -223,15 +243,13 @@ impl Workers {
             Registration::new(agent, is_socket, sender),
         ));
 
-        (
-            WorkerHandle {
-                state: self.state.clone(),
-                calls: self.calls.clone(),
-                id,
-                agent,
-            },
-            receiver,
-        )
+        let handle = WorkerHandle {
+            state: self.state.clone(),
+            calls: self.calls.clone(),
+            id,
+            agent,
+        };
+        (handle, receiver)
     }
 
     /// Registers a connection as a worker with zero slots. Returns its handle and event receiver.
@@ -241,17 +259,17 @@ impl Workers {
     }
 
     fn begin_to_wait(&self, credential: CredentialId) -> Result<Waiting<'_>, Refusal> {
-        let most = self.state.settings.waiting_claims_per_credential_max;
-        let mut waiting = self.waiting.lock();
-        let count = waiting.entry(credential).or_default();
-        if *count >= most {
+        let max_requests = self.state.settings.waiting_claims_per_credential_max;
+        let mut request_counts = self.waiting.lock();
+        let count = request_counts.entry(credential).or_default();
+        if *count >= max_requests {
             let message = Some(format!(
-                "too many claim requests are waiting for a task. The limit is {most} per credential. Retry \
+                "too many claim requests are waiting for a task. The limit is {max_requests} per credential. Retry \
                  when one of your requests has returned"
             ));
             let limit = Limit {
                 setting: "queue.waiting_claims_per_credential_max",
-                value: most,
+                value: max_requests,
             };
 
             return Err(Refusal {
@@ -262,25 +280,31 @@ impl Workers {
         }
 
         *count += 1;
-        Ok(Waiting(self, credential))
+        Ok(Waiting {
+            workers: self,
+            credential,
+        })
     }
 
-    /// Claims available tasks under a lease, or long-polls for the first. Stops waiting when `over`
-    /// resolves.
+    /// Claims the available tasks under a lease, or waits for the first task. Stops waiting when
+    /// `cancelled` resolves.
     ///
     /// # Errors
-    /// A field is invalid, too many requests are waiting, or the store fails.
+    /// Fails if a field is invalid, if too many requests are waiting, or if the store fails.
     pub async fn claim(
         &self,
         agent: AgentId,
         credential: CredentialId,
         request: &WorkRequest,
-        over: impl Future<Output = ()>,
+        cancelled: impl Future<Output = ()>,
     ) -> Result<Vec<Arc<Job>>, Refusal> {
         let (slots, wait_ms, filter) = request.read(&self.state.context.limits)?;
-        let _waiting = (wait_ms > 0)
-            .then(|| self.begin_to_wait(credential))
-            .transpose()?;
+        let _waiting_guard = if wait_ms > 0 {
+            Some(self.begin_to_wait(credential)?)
+        } else {
+            None
+        };
+
         let (worker, mut events) = self.add(agent, false);
         let WorkSource(demand) = worker.source(filter).await?;
         worker.set_slots(
@@ -291,9 +315,9 @@ impl Workers {
             }),
         );
 
-        let first = tokio::select! {
-            first = events.recv() => first,
-            () = over => {
+        let first_event = tokio::select! {
+            event = events.recv() => event,
+            () = cancelled => {
                 self.state.send(Command::Unregister(worker.id));
                 None
             }
@@ -303,17 +327,15 @@ impl Workers {
             }
         };
 
-        let mut received = Vec::from_iter(first);
+        // A running transaction may still assign tasks. The channel closes once the worker is
+        // unregistered.
+        let mut received = Vec::from_iter(first_event);
         while events.recv_many(&mut received, slots).await > 0 {}
-        Ok(received
-            .into_iter()
-            .filter_map(|event| {
-                if let WorkerEvent::Assigned(job) = event {
-                    Some(job)
-                } else {
-                    None
-                }
-            })
-            .collect())
+
+        let jobs = received.into_iter().filter_map(|event| match event {
+            WorkerEvent::Assigned(job) => Some(job),
+            WorkerEvent::Revoked(..) => None,
+        });
+        Ok(jobs.collect())
     }
 }

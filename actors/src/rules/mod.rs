@@ -1,4 +1,5 @@
-//! Sets and shows an owner's rules. Batches apply them.
+//! The service that creates, reads and deletes an owner's rules, which limit the concurrency and
+//! usage of the owner's tasks. The queues enforce the rules.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ impl Rules {
         rule::check_name(&name)?;
         let rule = rule.checked()?;
 
-        // An older node would ignore the rule, or fail to read it.
+        // A node of an older release would ignore the rule, or fail to parse it.
         let feature = if rule.limits_open() {
             Feature::Cleanups
         } else {
@@ -33,11 +34,13 @@ impl Rules {
         let stored = self.context.store.rules(owner).await?.remove(&name);
         rule.check_zone(stored.as_ref())?;
 
-        // Programs declare their rules at every start, and a change makes all nodes repeat a batch.
+        // An unchanged rule is not written. Programs declare their rules at every start, and each
+        // change makes every node repeat a queue transaction.
         if stored.as_ref() != Some(&rule) {
             self.change_rule(owner, name.clone(), Some(rule.clone()))
                 .await?;
         }
+
         self.view_rule(owner, (name, rule), None).await
     }
 
@@ -55,7 +58,7 @@ impl Rules {
         &self,
         owner: UserId,
         name: &str,
-        value: Option<&str>,
+        tag_value: Option<&str>,
     ) -> Result<RuleView, Refusal> {
         let (name, rule) = self
             .context
@@ -64,7 +67,8 @@ impl Rules {
             .await?
             .remove_entry(name)
             .ok_or(ErrorCode::NotFound)?;
-        let value = match (&rule.per, value) {
+
+        let tag_value = match (&rule.per, tag_value) {
             (None, Some(_)) => {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
@@ -72,12 +76,13 @@ impl Rules {
                     "this field selects a tag value, but the rule has no `per` tag. Omit the field",
                 ));
             }
-            (per, value) => per
+            (per, tag_value) => per
                 .as_ref()
-                .zip(value)
-                .map(|(per, value)| comparable(per, value).into_owned()),
+                .zip(tag_value)
+                .map(|(per, tag_value)| comparable(per, tag_value).into_owned()),
         };
-        self.view_rule(owner, (name, rule), value).await
+
+        self.view_rule(owner, (name, rule), tag_value).await
     }
 
     pub async fn list(&self, owner: UserId) -> Result<Vec<RuleView>, Refusal> {
@@ -107,18 +112,19 @@ impl Rules {
         name: String,
         rule: Option<Rule>,
     ) -> Result<(), Refusal> {
-        let changed = self
+        let result = self
             .context
             .store
             .change_rule(owner, name, rule, self.context.environment.now())
             .await;
-        if matches!(changed, Err(StoreError::LimitReached)) {
+        if matches!(result, Err(StoreError::LimitReached)) {
             let message = "an owner can have at most 100 rules, totalling 1 MiB. Delete or combine some \
                 rules";
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
 
+        // The change may allow waiting tasks to run.
         self.queues.sweep_soon();
-        Ok(changed?)
+        Ok(result?)
     }
 }

@@ -1,5 +1,5 @@
-//! Lets a worker schedule and post for the end user and the conversation of its task, without the
-//! client's key.
+//! Lets a worker create schedules and post turns for the end user and the conversation of its task,
+//! without having the client's key.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -13,7 +13,8 @@ use muster_protocol::tasks::worker_check::check_worker;
 
 use super::{Declarer, Schedules};
 
-/// What a worker acts for: the client, end user, conversation and tags of its task's root.
+/// The identity for which a worker may act: the client, end user, conversation and tags of its
+/// task's top-level ancestor.
 pub struct Delegation {
     pub client: Agent,
     pub owner: ConversationOwner,
@@ -32,7 +33,8 @@ impl Delegation {
         }
     }
 
-    /// The request as the client would send it.
+    /// Validates a worker's request to post a turn, and fills in the end user and the inherited
+    /// tags.
     pub fn turn(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
         if request.instruction.is_none() {
             let message = "is missing. To add a conversation turn from a worker, put the text in \
@@ -64,19 +66,16 @@ impl Delegation {
 }
 
 impl Schedules {
-    /// The chain that a post of this task begins or extends, if that follows from a task with a
-    /// budget.
-    pub async fn post_chain(&self, id: TaskId) -> Result<Option<PostChain>, Refusal> {
+    /// Returns the post chain for a turn that this task posts. A post chain links turns that post
+    /// further turns, so that together they cannot exceed the budget of the task that began the
+    /// chain. Returns `None` if no budget applies.
+    pub async fn post_chain(&self, task_id: TaskId) -> Result<Option<PostChain>, Refusal> {
         let store = &self.context.store;
-        let task = store.task_without_input(id).await?;
+        let task = store.task_without_input(task_id).await?;
         let budget_root = task.budget_root();
-        if let Some(chain) = self
-            .access
-            .root_of(task)
-            .await?
-            .queue
-            .and_then(|record| record.post_chain)
-        {
+
+        let root = self.access.root_of(task).await?;
+        if let Some(chain) = root.queue.and_then(|record| record.post_chain) {
             let used = if chain.is_long() {
                 store.usage_of_tagged_trees(chain.tag_id()).await?
             } else {
@@ -85,19 +84,22 @@ impl Schedules {
             return chain.extended(&used).map(Some);
         }
 
-        let Some(origin) = budget_root else {
+        let Some(origin_id) = budget_root else {
             return Ok(None);
         };
 
-        let task = store.task_without_input(origin).await?;
+        let task = store.task_without_input(origin_id).await?;
         Ok(task
             .budget()
-            .map(|(budget, waits)| PostChain::new(origin, budget.total(waits))))
+            .map(|(budget, waits)| PostChain::new(origin_id, budget.total(waits))))
     }
 
-    pub async fn delegation(&self, worker: &Agent, id: TaskId) -> Result<Delegation, Refusal> {
-        let task = self.context.store.task_without_input(id).await?;
+    /// Checks that the worker runs this task and has the same owner as its client, and returns the
+    /// identity for which the worker may act.
+    pub async fn delegation(&self, worker: &Agent, task_id: TaskId) -> Result<Delegation, Refusal> {
+        let task = self.context.store.task_without_input(task_id).await?;
         check_worker(&task, worker.id, None)?;
+
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
@@ -107,20 +109,19 @@ impl Schedules {
         }
 
         let conversation = match root.turn_of() {
-            Some(id) => {
+            Some(conversation_id) => {
                 let deleted = || {
                     Refusal::saying(
                         ErrorCode::TaskNotActive,
                         "the task's conversation was deleted",
                     )
                 };
-                Some(
-                    self.store()
-                        .conversation(id)
-                        .await?
-                        .ok_or_else(deleted)?
-                        .name,
-                )
+                let conversation = self
+                    .store()
+                    .conversation(conversation_id)
+                    .await?
+                    .ok_or_else(deleted)?;
+                Some(conversation.name)
             }
             None => None,
         };
@@ -133,7 +134,7 @@ impl Schedules {
             client,
             owner,
             conversation,
-            task: id,
+            task: task_id,
             tags: root.tags,
         })
     }

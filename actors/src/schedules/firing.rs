@@ -1,4 +1,5 @@
-//! Starts the tasks of schedules: those that are due, and one by hand.
+//! Starts the tasks of schedules that are due, and of schedules that a client runs manually. A
+//! *firing* is the update of one schedule, together with the task that it starts.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -21,24 +22,26 @@ use crate::ports::store::schedules::StoredSchedule;
 use crate::ports::store::{StoreError, StoreResult, if_found};
 use crate::runtime::pacing::Pacer;
 
-/// Schedules in one transaction. The embedded store's other writes wait for it.
+/// The maximum number of schedules in one transaction. It is small, because all other writes to
+/// SQLite wait for that transaction.
 const FIRED_AT_ONCE: usize = 16;
-/// A sweep shares its job with other deadlines, which wait for its end.
+/// The maximum duration of a sweep. The same periodic job handles other deadlines, which have to
+/// wait for the sweep.
 const SWEEP_MS_MAX: u64 = 1_000;
-/// A run by hand reads its schedule again if that has changed meanwhile.
+/// How often a manual run is tried if other requests keep changing the schedule.
 const TRIES_BY_HAND: usize = 20;
-/// A declaration waits only briefly for an overdue run, which cannot start while its owner's queues
-/// are nearly full.
+/// How often a new declaration tries to start an overdue run first. The number is low, because the
+/// run cannot start at all while its owner's queues are nearly full.
 const TRIES_WHEN_OVERDUE: usize = 4;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
 
-/// The clients that one batch has read.
+/// A cache of the client agents that have been read for one transaction.
 type Clients = HashMap<AgentId, Agent>;
-/// By owner: how many more tasks one batch may start.
+/// How many more tasks one transaction may start, by owner.
 type Rooms = HashMap<[u8; 16], u64>;
 
-/// Whether a refusal is the node's own trouble. The time then stays due, and is not shown as
-/// refused.
+/// Returns whether an error is a temporary problem of the server. In that case, the run stays due
+/// instead of being recorded as refused.
 const fn is_passing(refusal: &Refusal) -> bool {
     refusal.code.retryable() && !matches!(refusal.code, ErrorCode::AgentUnavailable)
 }
@@ -46,32 +49,38 @@ const fn is_passing(refusal: &Refusal) -> bool {
 impl Schedules {
     /// Fires due schedules for about a second.
     ///
-    /// Each batch passes over the rest of its last client's schedules for that time, so clients
-    /// take turns.
+    /// After each transaction, the sweep skips the last client's other schedules for the same time,
+    /// so that clients are served round-robin.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let mut cursor = self.cursor.lock().await;
         let environment = &self.context.environment;
         let end_ms = environment.monotonic_ms() + SWEEP_MS_MAX;
         let mut pacer = Pacer::new(environment);
 
-        // A round that the last sweep has begun has not seen all that is due.
-        let mut may_be_more = cursor.is_some();
+        // If the previous sweep stopped partway, another pass from the start is needed to see all
+        // due schedules.
+        let mut needs_another_pass = cursor.is_some();
         while environment.monotonic_ms() < end_ms {
             let after = cursor.take();
-            let due = self
+            let due_schedules = self
                 .store()
                 .due_schedules(environment.now(), after, FIRED_AT_ONCE)
                 .await?;
-            let next = due
-                .last()
-                .map(|(place, _)| *place)
-                .filter(|_| due.len() == FIRED_AT_ONCE);
-            *cursor = next;
+            let is_page_full = due_schedules.len() == FIRED_AT_ONCE;
+            let next_cursor = if is_page_full {
+                due_schedules.last().map(|(position, _)| *position)
+            } else {
+                None
+            };
+            *cursor = next_cursor;
 
-            let schedules = due.into_iter().map(|(_, stored)| stored).collect();
+            let schedules = due_schedules
+                .into_iter()
+                .map(|(_, stored)| stored)
+                .collect();
             let has_fired = pacer.run(Box::pin(self.fire_due(schedules))).await?;
-            may_be_more |= has_fired && next.is_some();
-            if next.is_none() && !std::mem::take(&mut may_be_more) {
+            needs_another_pass |= has_fired && next_cursor.is_some();
+            if next_cursor.is_none() && !std::mem::take(&mut needs_another_pass) {
                 break;
             }
         }
@@ -80,8 +89,8 @@ impl Schedules {
     }
 
     /// Starts a debounced run that has reached its latest time, before its schedule is declared
-    /// again. A sweep alone could starve, because each declaration changes the version that the
-    /// sweep has read.
+    /// again. The sweep alone might never succeed, because each declaration changes the version
+    /// that the sweep has read.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
         for _ in 0..TRIES_WHEN_OVERDUE {
             let Some(stored) = if_found(self.store().schedule(id).await)? else {
@@ -98,23 +107,27 @@ impl Schedules {
         Ok(())
     }
 
-    /// Returns whether it has fired any. A schedule stays due while its owner's queues are nearly
-    /// full.
+    /// Fires these schedules, and returns whether any was fired. A schedule stays due while its
+    /// owner's queues are nearly full.
     async fn fire_due(&self, due: Vec<StoredSchedule>) -> Result<bool, Refusal> {
         let mut clients = Clients::new();
-        let mut rooms = Rooms::new();
+        let mut spare_capacities = Rooms::new();
         let mut firings = Vec::new();
+
         for mut stored in due {
-            match stored.schedule.advance(self.context.environment.now()) {
-                Some(_)
-                    if !self
-                        .take_room(&stored.schedule, &mut clients, &mut rooms)
-                        .await? => {}
-                Some(due_at) => firings.push(self.prepare(stored, due_at, &mut clients).await?),
-                None => firings.push(Firing {
+            let Some(due_at) = stored.schedule.advance(self.context.environment.now()) else {
+                firings.push(Firing {
                     schedule: stored.schedule,
                     start: None,
-                }),
+                });
+                continue;
+            };
+
+            if self
+                .take_room(&stored.schedule, &mut clients, &mut spare_capacities)
+                .await?
+            {
+                firings.push(self.prepare(stored, due_at, &mut clients).await?);
             }
         }
 
@@ -124,7 +137,8 @@ impl Schedules {
 
         match self.apply(firings.clone()).await {
             Ok(fired) => Ok(!fired.is_empty()),
-            // One task that the store refuses, as for its price, fails the whole batch.
+            // One rejected task, such as one whose price cannot be paid, fails the entire
+            // transaction. The schedules are therefore retried one by one.
             Err(_) => {
                 for firing in firings {
                     self.apply_one(firing).await?;
@@ -140,36 +154,37 @@ impl Schedules {
         clients: &'a mut Clients,
     ) -> StoreResult<&'a Agent> {
         Ok(match clients.entry(schedule.owner.client) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => {
-                unknown.insert(self.store().agent(schedule.owner.client).await?)
-            }
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(self.store().agent(schedule.owner.client).await?),
         })
     }
 
-    /// Takes a place in the queues of the schedule's owner, if there is one to spare.
+    /// Reserves capacity for one task in the queues of the schedule's owner. Returns whether there
+    /// was spare capacity.
     async fn take_room(
         &self,
         schedule: &Schedule,
         clients: &mut Clients,
-        rooms: &mut Rooms,
+        spare_capacities: &mut Rooms,
     ) -> Result<bool, Refusal> {
         let client = match self.client(schedule, clients).await {
-            // The run is then stored as refused.
+            // The client no longer exists. The run proceeds, so that it is recorded as refused.
             Err(StoreError::NotFound) => return Ok(true),
             found => found?,
         };
+
         let owner = owner_of_client(client.id, client.owner);
-        let room = match rooms.entry(owner) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(self.queues.quota.spare_room(owner).await?),
+        let capacity = match spare_capacities.entry(owner) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(self.queues.quota.spare_room(owner).await?),
         };
-        let has_room = *room > 0;
-        *room = room.saturating_sub(1);
-        Ok(has_room)
+
+        let has_capacity = *capacity > 0;
+        *capacity = capacity.saturating_sub(1);
+        Ok(has_capacity)
     }
 
-    /// Runs a schedule now, also if it is paused. Its times stay as they are.
+    /// Runs a schedule now, even if it is paused. Its regular run times do not change.
     pub async fn run(&self, id: ScheduleId) -> Result<Run, Refusal> {
         for _ in 0..TRIES_BY_HAND {
             let stored = self.store().schedule(id).await?;
@@ -193,6 +208,8 @@ impl Schedules {
         ))
     }
 
+    /// Builds the firing for one run. If the run is skipped or its task is rejected, the firing
+    /// only records that outcome.
     async fn prepare(
         &self,
         StoredSchedule {
@@ -202,14 +219,14 @@ impl Schedules {
         due_at: Timestamp,
         clients: &mut Clients,
     ) -> Result<Firing, Refusal> {
-        let if_busy = schedule.definition.if_busy;
-        let run = match open_task.filter(|_| if_busy == IfBusy::Skip) {
-            Some(task) => Run::without_task(
+        let skips_if_busy = schedule.definition.if_busy == IfBusy::Skip;
+        let run = match open_task {
+            Some(task) if skips_if_busy => Run::without_task(
                 due_at,
                 Outcome::Skipped,
                 format!("the previous task {task} was still open"),
             ),
-            None => match Box::pin(self.build(&schedule, clients)).await {
+            _ => match Box::pin(self.build(&schedule, clients)).await {
                 Ok(task) => {
                     return Ok(Firing {
                         start: Some(Start::new(&schedule, due_at, task, open_task)),
@@ -250,27 +267,32 @@ impl Schedules {
         Ok(task)
     }
 
-    /// Returns the schedules that have not changed since they were read, and so were fired.
+    /// Stores the firings in one transaction, and returns the schedules that were fired. A schedule
+    /// that has changed since it was read is left out.
     async fn apply(&self, firings: Vec<Firing>) -> StoreResult<Vec<Schedule>> {
-        Ok(Box::pin(self.batches.apply(Batch {
+        let batch = Batch {
             firings,
             ..Batch::default()
-        }))
-        .await?
-        .fired)
+        };
+        let result = Box::pin(self.batches.apply(batch)).await?;
+        Ok(result.fired)
     }
 
-    /// If the store refuses the task, the run is stored as refused.
+    /// Stores one firing. If the store rejects the task, the run is recorded as refused instead.
     async fn apply_one(&self, firing: Firing) -> Result<Option<Schedule>, Refusal> {
         let refusal = match self.apply(vec![firing.clone()]).await {
             Ok(mut fired) => return Ok(fired.pop()),
             Err(error) => Refusal::from(error),
         };
+        if is_passing(&refusal) {
+            return Err(refusal);
+        }
+
         let Firing {
             mut schedule,
             start,
         } = firing;
-        let Some(start) = start.filter(|_| !is_passing(&refusal)) else {
+        let Some(start) = start else {
             return Err(refusal);
         };
 
@@ -278,12 +300,12 @@ impl Schedules {
             Run::refused(start.due_at(), &refusal),
             self.context.environment.now(),
         );
-        Ok(self
+        let mut fired = self
             .apply(vec![Firing {
                 schedule,
                 start: None,
             }])
-            .await?
-            .pop())
+            .await?;
+        Ok(fired.pop())
     }
 }

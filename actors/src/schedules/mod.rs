@@ -1,19 +1,21 @@
-//! Schedules. They have no actor and no owner node: the job for deadlines fires those that are due.
+//! The service for schedules, which start tasks at given times. A schedule has no actor and belongs
+//! to no node. The periodic job for deadlines *fires* (runs) the schedules that are due.
 //!
-//! * `firing`: starts their tasks
-//! * `delegation`: what a worker may do for its task's end user and conversation
+//! * `firing` starts the tasks of due schedules.
+//! * `delegation` lets a worker act for the end user and the conversation of its task.
 //!
-//! One batch stores the tasks of due schedules, and advances each schedule whose version has not
-//! changed since it was read. Any node may therefore try, and exactly one succeeds. These batches
-//! are paced and alternate between clients. They leave a tenth of an owner's limit on open tasks
-//! free for requests.
+//! One transaction stores the tasks of several due schedules, and advances each schedule whose
+//! version has not changed since it was read. Any node may therefore try, and exactly one succeeds.
+//! These transactions are throttled and alternate between clients. They leave a tenth of an owner's
+//! limit on open tasks free for ordinary requests.
 //!
-//! Every declaration changes the version, which could keep a debounced schedule from ever firing. A
-//! declaration after the schedule's latest time therefore fires the schedule first.
+//! A client *declares* a schedule in order to create or replace it. Each declaration changes the
+//! version, so frequent declarations could keep a debounced schedule from ever firing. A
+//! declaration that arrives after the schedule's latest time therefore fires the schedule first.
 //!
-//! An *instruction* is a turn's message that only workers and the backend see.
-//! `without_backend_fields` hides it from end users, and `Turn::from` hides it from protocol
-//! endpoints.
+//! In a conversation, a scheduled turn has an *instruction* instead of a user's message. Only
+//! workers and the backend see it. `without_backend_fields` hides it from end users, and
+//! `Turn::from` hides it from protocol endpoints.
 
 pub mod delegation;
 mod firing;
@@ -49,16 +51,17 @@ pub struct Schedules {
     pub(crate) access: Arc<TaskAccess>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) factory: Arc<TaskFactory>,
-    /// Where the last sweep has stopped. A sweep holds it, since two at once would each take all
-    /// spare room.
+    /// The position at which the last sweep stopped. A sweep holds this lock while it runs, because
+    /// two concurrent sweeps would each use all of an owner's spare capacity.
     pub(crate) cursor: Mutex<Option<DueCursor>>,
 }
 
-/// For whom a schedule is declared.
+/// The client and the end user for whom a schedule is declared.
 pub struct Declarer<'a> {
     pub client: &'a Agent,
     pub owner: ConversationOwner,
-    /// The task whose worker acts for the client, and the tags that the runs inherit.
+    /// Set if a worker declares the schedule for its task's client. It has that task's id, and the
+    /// tags that the schedule's runs inherit.
     pub by: Option<(TaskId, Tags)>,
 }
 
@@ -69,54 +72,61 @@ impl Schedules {
 
     pub async fn declare(
         &self,
-        Declarer { client, owner, by }: Declarer<'_>,
+        Declarer {
+            client,
+            owner,
+            by: declaring_task,
+        }: Declarer<'_>,
         name: String,
         mut request: ScheduleRequest,
     ) -> Result<ScheduleView, Refusal> {
         let context = &self.context;
         let now = context.environment.now();
-        let (by, tags) = by.unzip();
+        let (declaring_task, tags) = declaring_task.unzip();
         let id = schedule_id(&owner, &name)?;
         let stored = match self.get(id).await {
             Err(StoreError::NotFound) => None,
             found => Some(found?),
         };
+
         let warnings =
             request.reconcile(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
         let (definition, task) = request.read(tags.unwrap_or_default(), now, &context.limits)?;
 
-        // A mistake in the terms would otherwise show only at the first run.
+        // The task's queue options and provider are checked now, because a mistake would otherwise
+        // show only at the first run.
         QueueRecord::requested(&task, client.owner, now)
             .map_err(|refusal| refusal.below("task"))?;
-        match self
+
+        // A provider that is merely unavailable may be back before the first run.
+        let provider = self
             .admission
             .provider_if_named(client, task.provider_agent_id)
-            .await
+            .await;
+        if let Err(refusal) = provider
+            && refusal.code != ErrorCode::AgentUnavailable
         {
-            Err(refusal) if refusal.code != ErrorCode::AgentUnavailable => {
-                return Err(refusal.below("task"));
-            }
-            _ => {}
+            return Err(refusal.below("task"));
         }
 
         let schedule = Schedule::new(owner, name, definition, now)?;
-        // An older node would neither fire it nor erase it.
-        context
-            .upgrades
-            .require(if task.limits_prices() {
-                Feature::PaidWork
-            } else {
-                Feature::StepRecords
-            })
-            .await?;
+
+        // A node of an older release would neither fire the schedule nor erase it.
+        let feature = if task.limits_prices() {
+            Feature::PaidWork
+        } else {
+            Feature::StepRecords
+        };
+        context.upgrades.require(feature).await?;
 
         if schedule.latest_at().is_some() {
-            // An older node would postpone the run beyond that time.
+            // A node of an older release would postpone the run beyond its latest time.
             context.upgrades.require(Feature::Cleanups).await?;
         }
 
         match stored {
-            // Programs declare their schedules at every start, also when their quota is used up.
+            // An unchanged schedule skips the storage quota, because programs declare their
+            // schedules at every start, even when the quota is used up.
             Some(stored) if stored.definition == schedule.definition => {
                 return Ok(ScheduleView {
                     warnings,
@@ -137,7 +147,7 @@ impl Schedules {
 
         let declaration = Declaration {
             schedule,
-            by,
+            by: declaring_task,
             per_agent: limit!(context.limits, schedules_per_agent_max),
             per_end_user: limit!(context.limits, schedules_per_end_user_max),
         };
@@ -166,7 +176,7 @@ impl Schedules {
             .await
     }
 
-    /// The tasks that it has started go on.
+    /// Deletes a schedule. The tasks that it has already started continue.
     pub async fn delete(&self, id: ScheduleId) -> StoreResult<()> {
         match self
             .store()

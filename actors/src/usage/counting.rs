@@ -1,4 +1,5 @@
-//! Stores the reports that wait in one transaction.
+//! Writes usage reports to the store. Reports that arrive at about the same time share one
+//! transaction.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
 use crate::runtime::reply::Reply;
 
 const REPORTS_MAX: usize = 500;
-/// The pause before a report is tried again whose allowance or task another transaction has locked.
+/// The pause before a report is retried, if another transaction has locked its task or one of its
+/// limit counters.
 const LOCK_AGAIN: Duration = Duration::from_millis(25);
 
 type Write = (Reported, Reply<Verdict, StoreError>);
@@ -23,7 +25,8 @@ pub(crate) struct Counting {
 
 impl Counting {
     pub fn start(context: &Arc<Context>) -> Self {
-        // Each report belongs to a request, and those are bounded.
+        // The queue needs no size limit, because each report belongs to a request and the number of
+        // requests is limited.
         let bounds = Bounds {
             rows_max: REPORTS_MAX,
             ..Bounds::NONE
@@ -36,14 +39,14 @@ impl Counting {
 
     pub async fn count(&self, reported: Reported) -> StoreResult<Verdict> {
         let environment = &self.context.environment;
-        let give_up_ms = environment.monotonic_ms() + self.context.limits.store_call_timeout_ms;
+        let deadline_ms = environment.monotonic_ms() + self.context.limits.store_call_timeout_ms;
         loop {
             let (reply, verdict) = Reply::channel();
             self.queue
                 .submit(Weight::row(0), (reported.clone(), reply))
                 .await;
             match verdict.await {
-                Err(StoreError::Locked) if environment.monotonic_ms() < give_up_ms => {
+                Err(StoreError::Locked) if environment.monotonic_ms() < deadline_ms => {
                     tokio::time::sleep(LOCK_AGAIN).await
                 }
                 verdict => return verdict,
@@ -66,13 +69,16 @@ impl Commit for Counter {
             .report_usage(reports, self.0.environment.now())
             .await
         {
-            Ok(verdicts) => replies
-                .into_iter()
-                .zip(verdicts)
-                .for_each(|(reply, verdict)| reply.send(verdict)),
-            Err(error) => replies
-                .into_iter()
-                .for_each(|reply| reply.send(Err(error.clone()))),
+            Ok(verdicts) => {
+                for (reply, verdict) in replies.into_iter().zip(verdicts) {
+                    reply.send(verdict);
+                }
+            }
+            Err(error) => {
+                for reply in replies {
+                    reply.send(Err(error.clone()));
+                }
+            }
         }
     }
 }

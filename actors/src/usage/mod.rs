@@ -1,4 +1,5 @@
-//! Counts what tasks use, and stops them at a spent budget.
+//! The service that records what tasks use, such as tokens, and stops a task when its budget is
+//! spent. A budget belongs to a *root* task, and also covers that task's descendants.
 
 mod counting;
 
@@ -20,9 +21,11 @@ use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{Reported, StoreError, StoreResult};
 use crate::queues::{Queues, task_of};
 
-/// The sleep of a task that its root will wake. It ends by itself only as a precaution.
+/// How long a task sleeps if the root task will wake it when the budget is raised. The timeout is
+/// only a precaution.
 const UNTIL_WOKEN_MS: i64 = 3_600_000;
-/// The sleep of a task that its root has no room to remember.
+/// How long a task sleeps if the root task's list of sleeping tasks is full, so that the root
+/// cannot wake it.
 const POLL_MS: i64 = 60_000;
 
 pub struct Usage {
@@ -40,24 +43,26 @@ impl Usage {
         }
     }
 
-    /// `owner` is the user of the reporting agent.
+    /// Handles a worker's usage report. `owner` is the user who owns the reporting agent.
     pub async fn report(
         &self,
         agent: AgentId,
         owner: Option<UserId>,
-        id: TaskId,
+        task_id: TaskId,
         report: UsageReport,
     ) -> Result<UsageAnswer, Refusal> {
         let report = report.checked()?;
         let context = &self.context;
 
-        // An older node would leave the rows behind when it erases the task.
+        // A node of an older release would not delete the usage rows when it erases the task.
         context.upgrades.require(Feature::StepRecords).await?;
-        let task = self.context.store.task_without_input(id).await?;
+        let task = self.context.store.task_without_input(task_id).await?;
         report.check_worker(&task, agent)?;
-        let is_own = agent == task.client || owner.is_some() && owner == task.client_owner;
+
+        let has_same_owner =
+            agent == task.client || (owner.is_some() && owner == task.client_owner);
         let report = UsageReport {
-            foreign_owner: (!is_own).then(|| owner_of_client(agent, owner)),
+            foreign_owner: (!has_same_owner).then(|| owner_of_client(agent, owner)),
             ..report
         };
         context
@@ -65,15 +70,12 @@ impl Usage {
             .admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count())
             .await?;
 
-        match self
-            .counting
-            .count(Reported {
-                task: id,
-                agent,
-                report,
-            })
-            .await?
-        {
+        let reported = Reported {
+            task: task_id,
+            agent,
+            report,
+        };
+        match self.counting.count(reported).await? {
             Verdict::Counted { is_spent } => Ok(UsageAnswer {
                 wait_ms: 0,
                 is_spent,
@@ -83,13 +85,13 @@ impl Usage {
                 is_spent: true,
             }),
             Verdict::Stop(root) => Ok(UsageAnswer {
-                wait_ms: self.stop_for_budget(id, &root).await?,
+                wait_ms: self.stop_for_budget(task_id, &root).await?,
                 is_spent: true,
             }),
-            Verdict::Ask(asked) => {
+            Verdict::Ask(question) => {
                 self.queues
                     .calls
-                    .apply_and_show(id, Event::Signal(Signal::AskForRule(asked)))
+                    .apply_and_show(task_id, Event::Signal(Signal::AskForRule(question)))
                     .await?;
                 Ok(UsageAnswer {
                     wait_ms: UNTIL_HELD_MS,
@@ -100,11 +102,11 @@ impl Usage {
         }
     }
 
-    /// For a child that a budget has refused: how long its parent is to sleep before it tries
-    /// again. `None` if the budget fails.
+    /// Handles a child that was rejected because its price exceeds a budget. Returns how long the
+    /// parent should sleep before it tries again, or `None` if the parent should get the error.
     pub(crate) async fn stop_for_price(&self, child: &Arc<Task>) -> Result<Option<i64>, Refusal> {
         match self.context.store.exceeded_budget(child.clone()).await? {
-            // A grant or a refund has come meanwhile.
+            // The budget has been raised or a payment has been refunded in the meantime.
             None => Ok(Some(1)),
             Some(root) if root.id != child.id && root.waits_if_spent() => self
                 .stop_for_budget(child.parent().ok_or(ErrorCode::Internal)?, &root)
@@ -114,16 +116,17 @@ impl Usage {
         }
     }
 
-    /// Returns how long the stopped task is to sleep.
-    async fn stop_for_budget(&self, task: TaskId, root: &Task) -> Result<i64, Refusal> {
+    /// Registers a task with the root whose budget is spent, and returns how long the task should
+    /// sleep.
+    async fn stop_for_budget(&self, task_id: TaskId, root: &Task) -> Result<i64, Refusal> {
         let (budget, waits) = root.budget().ok_or(ErrorCode::Internal)?;
-        if waits.stopped.contains(&task) {
+        if waits.stopped.contains(&task_id) {
             return Ok(UNTIL_WOKEN_MS);
         }
 
         let grants = waits.grants;
         let signal = Signal::Stopped {
-            task,
+            task: task_id,
             grants,
             question: budget.question(root.id, waits).map(Box::new),
         };
@@ -134,12 +137,18 @@ impl Usage {
             .await?;
 
         let waits = &job.work.waits.budget;
-        Ok(match waits.stopped.contains(&task) {
-            true => UNTIL_WOKEN_MS,
-            false if waits.grants == grants && !waits.stopped.is_empty() => POLL_MS,
-            // The answer or the root's end has come meanwhile.
-            false => 1,
-        })
+        if waits.stopped.contains(&task_id) {
+            return Ok(UNTIL_WOKEN_MS);
+        }
+
+        let is_list_full = waits.grants == grants && !waits.stopped.is_empty();
+        if is_list_full {
+            return Ok(POLL_MS);
+        }
+
+        // The budget's question has been answered or the root has ended in the meantime, so the
+        // task should try again at once.
+        Ok(1)
     }
 
     pub async fn change_budget(
@@ -159,12 +168,12 @@ impl Usage {
         }
 
         let signal = Signal::ChangeBudget(budget.changed(waits, change)?);
-        let root = task_of(
-            self.queues
-                .calls
-                .apply_and_show(task.id, Event::Signal(signal))
-                .await?,
-        )?;
+        let applied = self
+            .queues
+            .calls
+            .apply_and_show(task.id, Event::Signal(signal))
+            .await?;
+        let root = task_of(applied)?;
         Ok(self.of_task(&root).await?)
     }
 

@@ -1,5 +1,13 @@
-//! Decides a batch: applies its events and assigns jobs to free workers. The store locks and reads
-//! the rows that the assigner asks for, and writes the jobs that it returns.
+//! Makes the decisions of one batch (a database transaction that changes many queued jobs). The
+//! assigner applies the batch's events to their jobs, and then assigns jobs to free workers.
+//!
+//! The assigner does no I/O. The store locks and reads the rows that the assigner requests, and
+//! writes the jobs that the assigner returns.
+//!
+//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
+//! capability. A *direct task* is addressed to one agent and has no queue entry. A *suspect* is a
+//! job whose last worker crashed, possibly because of that job, so a worker may run only a limited
+//! number of suspects at once.
 
 mod events;
 mod rules;
@@ -29,19 +37,19 @@ use crate::tasks::record::payment::RequestHash;
 use crate::tasks::record::terms::{HandoffStage, Lane};
 use crate::tasks::record::{Task, TaskAction, TaskStatus};
 
-/// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites
-/// each task's row.
+/// The maximum total input size of the tasks that one batch assigns from one lane. The size matters
+/// because SQLite rewrites the row of each claimed task, including its input.
 const ASSIGNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Identifies a worker: a socket, or an agent without a socket, whose processes cannot be told
-/// apart.
+/// Identifies a worker by its agent and socket. Workers without a socket cannot be distinguished,
+/// so they count as one worker for each agent.
 type WorkerKey = (AgentId, Option<u64>);
 
 fn key(worker: Worker) -> WorkerKey {
     (worker.agent, worker.socket.map(|socket| socket.id))
 }
 
-/// The workers that one lane serves round-robin.
+/// The workers that take jobs from one lane, in round-robin order.
 #[derive(Default)]
 struct Rotation {
     workers: VecDeque<u64>,
@@ -54,7 +62,7 @@ impl Rotation {
     }
 }
 
-/// A scan in progress.
+/// The state of a scan while the store reads its lane, page by page.
 pub struct Cursor<'a> {
     scan: &'a Scan,
     rotation: Rotation,
@@ -66,36 +74,41 @@ pub struct Cursor<'a> {
 pub struct Assigner<'a> {
     batch: &'a Batch,
     jobs: BTreeMap<TaskId, Job>,
+    /// The agents that may claim jobs in this batch.
     candidates: HashMap<AgentId, Candidate>,
+    /// The number of jobs that each agent has claimed.
     claims: HashMap<AgentId, usize>,
+    /// The number of free slots, by worker id.
     free: HashMap<u64, usize>,
-    /// Each worker's load. The load of an agent without a socket is read only when the agent meets
-    /// a suspect.
+    /// The claims and suspects of each worker. For a worker without a socket, the store reads them
+    /// only when a suspect might be assigned to that worker.
     loads: HashMap<WorkerKey, Load>,
-    /// By lane: the workers for which no stored job is left.
+    /// For each lane, the workers that can take new jobs, because no stored job is left for them.
     idle: HashMap<Lane, Rotation>,
     pub relations: Relations,
-    /// Of the tasks that get an event from outside, or are parked for one. The store fills it in.
+    /// The external events of the tasks that receive one in this batch or start waiting for one.
+    /// The store fills in this map.
     pub inboxes: HashMap<TaskId, Inbox>,
+    /// Tracks the limits that the owners' rules put on the batch's jobs.
     pub admission: Admission<'a>,
     result: BatchResult,
 }
 
 impl<'a> Assigner<'a> {
-    /// `claims` has the number of claims of each claimant whose claims the batch does not count
-    /// itself.
+    /// `stored_claim_counts` has the number of claimed jobs of each agent that is missing from the
+    /// counts in `batch`.
     #[must_use]
     pub fn new(
         batch: &'a Batch,
         rules: &'a Rulebook,
         candidates: HashMap<AgentId, Candidate>,
-        claims: Vec<(AgentId, usize)>,
+        stored_claim_counts: Vec<(AgentId, usize)>,
     ) -> Self {
-        let sockets = batch
+        let socket_workers = batch
             .workers
             .values()
             .filter(|free| free.worker.socket.is_some());
-        let rotation = |workers: &[u64]| Rotation {
+        let new_rotation = |workers: &[u64]| Rotation {
             workers: workers.iter().copied().collect(),
             assigned_bytes: 0,
         };
@@ -104,17 +117,24 @@ impl<'a> Assigner<'a> {
             batch,
             jobs: BTreeMap::new(),
             candidates,
-            claims: batch.claims.clone().into_iter().chain(claims).collect(),
+            claims: batch
+                .claims
+                .clone()
+                .into_iter()
+                .chain(stored_claim_counts)
+                .collect(),
             free: batch
                 .workers
                 .iter()
                 .map(|(id, worker)| (*id, worker.free))
                 .collect(),
-            loads: sockets.map(|free| (key(free.worker), free.load)).collect(),
+            loads: socket_workers
+                .map(|free| (key(free.worker), free.load))
+                .collect(),
             idle: batch
                 .idle
                 .iter()
-                .map(|(lane, workers)| (*lane, rotation(workers)))
+                .map(|(lane, workers)| (*lane, new_rotation(workers)))
                 .collect(),
             relations: Relations::default(),
             inboxes: HashMap::new(),
@@ -123,32 +143,33 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Leaves out the new jobs whose keys are among `taken`, or are those of an earlier job of the
-    /// batch.
-    pub fn skip_repeated(&mut self, mut taken: HashSet<RequestHash>) {
-        let is_repeated = |job: &&Job| {
+    /// Marks as duplicates the new jobs whose idempotency key is in `used_keys`, or is used by an
+    /// earlier job of this batch. Duplicates are not stored.
+    pub fn skip_repeated(&mut self, mut used_keys: HashSet<RequestHash>) {
+        let is_duplicate = |job: &&Job| {
             job.task()
                 .and_then(|task| task.payment.request)
-                .is_some_and(|key| !taken.insert(key))
+                .is_some_and(|key| !used_keys.insert(key))
         };
         self.result.repeated = self
             .batch
             .new_jobs
             .iter()
-            .filter(is_repeated)
+            .filter(is_duplicate)
             .map(|job| job.id)
             .collect();
     }
 
-    /// Adds stored jobs, except those that the assigner has already.
+    /// Adds jobs that the store has read. A job that is already loaded keeps its current state.
     pub fn add_jobs(&mut self, jobs: Vec<Job>) {
         for job in jobs {
             self.jobs.entry(job.id).or_insert(job);
         }
     }
 
-    /// Applies the batch's events to their jobs, and places the batch's turns. If this returns
-    /// missing records, load them and call it again.
+    /// Applies the batch's events to their jobs, and adds the batch's new turns to their
+    /// conversations. If this function returns missing records, the caller must load them and call
+    /// it again.
     pub fn apply_events(&mut self, jobs: Vec<Job>) -> Option<Missing> {
         self.add_jobs(jobs);
         let batch = self.batch;
@@ -157,12 +178,14 @@ impl<'a> Assigner<'a> {
                 return Some(missing);
             }
 
-            if let Some((id, event)) = batch.events.get(self.result.answers.len()) {
-                if let Some(missing) = self.relations.missing_for(&self.jobs, *id, event) {
+            // The number of results so far is also the index of the next event, so a repeated call
+            // resumes here.
+            if let Some((task_id, event)) = batch.events.get(self.result.answers.len()) {
+                if let Some(missing) = self.relations.missing_for(&self.jobs, *task_id, event) {
                     return Some(missing);
                 }
-                let answer = self.apply(*id, event);
-                self.result.answers.push(answer);
+                let event_result = self.apply(*task_id, event);
+                self.result.answers.push(event_result);
                 continue;
             }
 
@@ -174,12 +197,10 @@ impl<'a> Assigner<'a> {
                 if let Some(missing) = self.relations.missing_for_turn(&self.jobs, turn) {
                     return Some(missing);
                 }
-                self.result.placed.push(self.relations.add_turn(
-                    &mut self.jobs,
-                    turn,
-                    &batch.limits,
-                    rules,
-                ));
+                let turn_result =
+                    self.relations
+                        .add_turn(&mut self.jobs, turn, &batch.limits, rules);
+                self.result.placed.push(turn_result);
             } else {
                 open_limits::check_new_jobs(
                     &mut self.relations.open_counts,
@@ -193,9 +214,10 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    fn apply(&mut self, id: TaskId, event: &Event) -> Result<u32, Refusal> {
-        if let Event::Deliver(new) = event {
-            return self.deliver(id, new);
+    /// Applies one event, and returns the job's attempt number afterwards.
+    fn apply(&mut self, task_id: TaskId, event: &Event) -> Result<u32, Refusal> {
+        if let Event::Deliver(external_event) = event {
+            return self.deliver(task_id, external_event);
         }
 
         if event
@@ -205,34 +227,39 @@ impl<'a> Assigner<'a> {
             return Err(ErrorCode::IdempotencyMismatch.into());
         }
 
-        let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
-        if let Some(task) = job.task().filter(|_| job.is_direct()) {
+        let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
+        if job.is_direct()
+            && let Some(task) = job.task()
+        {
             check_direct_event(task, event)?;
             job.enqueue();
         }
+
         if let Event::Claim(worker, _) = event {
-            self.admit_claim(id, *worker)?;
+            self.admit_claim(task_id, *worker)?;
         }
 
-        self.check_rules(id, event)?;
-        let job = self.jobs.get(&id).ok_or(ErrorCode::NotFound)?;
+        self.check_rules(task_id, event)?;
+
+        let job = self.jobs.get(&task_id).ok_or(ErrorCode::NotFound)?;
         let question = job.as_question(event);
         let event = question.as_ref().unwrap_or(event);
         self.relations
             .check_limits(&self.jobs, job, event, &self.batch.limits)?;
 
-        let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
+        let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
         job.work.resume(self.batch.serving);
         self.relations.apply(job, event, self.batch)?;
+
         self.admission.count_claim(job);
         let attempt = job.work.attempt;
-        self.wake_if_unseen(id, event);
+        self.wake_if_unseen(task_id, event);
         Ok(attempt)
     }
 
     /// Checks and counts a claim on a task that the worker has chosen itself.
-    fn admit_claim(&mut self, id: TaskId, worker: Worker) -> Result<(), Refusal> {
-        let task = self.jobs.get(&id).and_then(Job::task);
+    fn admit_claim(&mut self, task_id: TaskId, worker: Worker) -> Result<(), Refusal> {
+        let task = self.jobs.get(&task_id).and_then(Job::task);
         if !task.is_some_and(|task| self.is_eligible(worker, task, &WorkFilter::default())) {
             return Err(ErrorCode::NotFound.into());
         }
@@ -260,106 +287,118 @@ impl<'a> Assigner<'a> {
         self.claims.get(&worker.agent).copied().unwrap_or(0) < self.batch.claims_max
     }
 
-    fn free_slots(&self, worker: u64) -> usize {
-        self.free.get(&worker).copied().unwrap_or(0)
+    fn free_slots(&self, worker_id: u64) -> usize {
+        self.free.get(&worker_id).copied().unwrap_or(0)
     }
 
+    /// Returns how many rows to read in order to fill the free slots of these workers.
     fn rows_for(&self, scan: &Scan, rotation: &Rotation) -> usize {
-        scan.rows(
-            rotation
-                .workers
-                .iter()
-                .map(|worker| self.free_slots(*worker))
-                .sum(),
-        )
+        let free_slots = rotation
+            .workers
+            .iter()
+            .map(|worker_id| self.free_slots(*worker_id))
+            .sum();
+        scan.rows(free_slots)
     }
 
-    fn matches(&self, id: u64, job: &Job) -> bool {
-        let Some(free) = self.batch.workers.get(&id) else {
+    fn matches(&self, worker_id: u64, job: &Job) -> bool {
+        let Some(free_worker) = self.batch.workers.get(&worker_id) else {
             return false;
         };
 
-        self.free_slots(id) > 0
-            && self.is_below_claim_limit(free.worker)
+        self.free_slots(worker_id) > 0
+            && self.is_below_claim_limit(free_worker.worker)
             && self
                 .loads
-                .get(&key(free.worker))
+                .get(&key(free_worker.worker))
                 .is_none_or(|load| load.admits(job.work.suspect_limit()))
-            && !job.work.excludes(free.worker, self.batch.now)
+            && !job.work.excludes(free_worker.worker, self.batch.now)
             && job
                 .task()
-                .is_none_or(|task| self.is_eligible(free.worker, task, &free.filter))
+                .is_none_or(|task| self.is_eligible(free_worker.worker, task, &free_worker.filter))
     }
 
-    /// Assigns a job to the first worker that matches, which then moves to the back. Returns that
-    /// worker.
+    /// Assigns a job to the first worker that can take it, and moves that worker to the back of the
+    /// rotation. Returns the worker's id.
     fn assign(&mut self, job: &mut Job, rotation: &mut Rotation) -> Option<u64> {
         let batch = self.batch;
-        // Overdue jobs are left to the sweeper, which locks the stream first.
+
+        // An overdue job may have to be ended, which requires the lock on its stream. The periodic
+        // sweeper takes that lock, so overdue jobs are left to the sweeper.
         let is_overdue =
             job.work.cancellation.is_some() || job.work.due_at().is_some_and(|at| at <= batch.now);
 
-        // A named provider without a pool is sent its task at once, so no rule can hold that.
-        let is_unclaimed = job.work.policy.is_named && rotation.workers.is_empty();
-        if job.work.phase != Phase::Queued || is_overdue || is_unclaimed || self.limit(job) {
+        // If a task names its provider and no worker of that agent is waiting here, the task is
+        // sent straight to the agent. Rules must not delay such a task.
+        let bypasses_queue = job.work.policy.is_named && rotation.workers.is_empty();
+        if job.work.phase != Phase::Queued || is_overdue || bypasses_queue || self.limit(job) {
             return None;
         }
 
-        let is_only_offered = job
+        let is_handoff_pending = job
             .record()
             .is_some_and(|record| record.handoff == Some(HandoffStage::Offered));
-        if is_only_offered || self.relations.missing_conversation(job).is_some() {
+        if is_handoff_pending || self.relations.missing_conversation(job).is_some() {
             return None;
         }
 
-        let previous = self.previous_worker(job).cloned();
-        let awaited = previous
+        // A job that is reserved for its previous worker may go only to that worker.
+        let previous_worker = self.previous_worker(job).cloned();
+        let sticky_worker = previous_worker
             .as_ref()
             .filter(|worker| self.waits_for(job, worker));
-        let fits = |id: &u64| {
-            awaited.is_none_or(|worker| self.is_socket_of(*id, worker)) && self.matches(*id, job)
+        let is_suitable = |worker_id: &u64| {
+            sticky_worker.is_none_or(|worker| self.is_socket_of(*worker_id, worker))
+                && self.matches(*worker_id, job)
         };
-        let position = rotation.workers.iter().position(fits)?;
-        let id = rotation.workers.remove(position)?;
-        let chosen = batch.workers.get(&id)?;
+        let index = rotation.workers.iter().position(is_suitable)?;
+        let worker_id = rotation.workers.remove(index)?;
+        let chosen_worker = batch.workers.get(&worker_id)?;
         job.apply(
-            &Event::Claim(chosen.worker, chosen.lease_ms),
+            &Event::Claim(chosen_worker.worker, chosen_worker.lease_ms),
             batch.now,
             batch.chance,
         )
         .ok()?;
 
-        job.work.version = chosen
+        job.work.version = chosen_worker
             .filter
             .records
             .as_ref()
             .and_then(|reader| reader.version);
-        if let Some(name) = &chosen.filter.name {
-            job.note_move(chosen.worker.agent, name, previous.as_ref());
+        if let Some(name) = &chosen_worker.filter.name {
+            job.note_move(chosen_worker.worker.agent, name, previous_worker.as_ref());
             if batch.may_store_last_worker {
-                job.note_worker(chosen.worker.agent, name, chosen.filter.sticky_ms);
+                job.note_worker(
+                    chosen_worker.worker.agent,
+                    name,
+                    chosen_worker.filter.sticky_ms,
+                );
             }
         }
 
         self.admission.count_claim(job);
-        self.result.assigned.push((id, job.id));
-        *self.claims.entry(chosen.worker.agent).or_default() += 1;
+        self.result.assigned.push((worker_id, job.id));
+        *self.claims.entry(chosen_worker.worker.agent).or_default() += 1;
         self.loads
-            .entry(key(chosen.worker))
+            .entry(key(chosen_worker.worker))
             .and_modify(|load| *load = load.with(job.work.suspect_limit()));
-        self.free.entry(id).and_modify(|free| *free -= 1);
+        self.free.entry(worker_id).and_modify(|free| *free -= 1);
+
         rotation.assigned_bytes += job.input_bytes;
         if rotation.is_full() {
-            // The batch is full, so the workers keep their free slots for the next batch.
+            // The lane has reached its size limit for this batch, so the workers keep their free
+            // slots for the next batch.
             rotation.workers.clear();
-        } else if self.free_slots(id) > 0 {
-            rotation.workers.push_back(id);
+        } else if self.free_slots(worker_id) > 0 {
+            rotation.workers.push_back(worker_id);
         }
 
-        Some(id)
+        Some(worker_id)
     }
 
-    /// Begins the batch's next scan, or skips it if earlier ones have filled its workers' slots.
+    /// Begins the batch's next scan. Returns `None` if earlier scans have filled all slots of its
+    /// workers.
     pub fn begin_scan(&mut self, scan: &'a Scan) -> Option<Cursor<'a>> {
         let workers = scan
             .workers
@@ -377,7 +416,7 @@ impl<'a> Assigner<'a> {
 
         // The extra row shows whether more remain.
         let limit = self.rows_for(scan, &rotation) + 1;
-        let found = Scanned {
+        let scan_result = Scanned {
             last: scan.from,
             left: None,
             unfit: 0,
@@ -389,12 +428,12 @@ impl<'a> Assigner<'a> {
             scan,
             rotation,
             limit,
-            found,
+            found: scan_result,
         })
     }
 
-    /// The agents whose leases must be known, through [`Self::set_leased_load`], before these rows
-    /// are assigned.
+    /// Returns the agents without a socket whose current claims the store must read before these
+    /// rows can be assigned. The store reports them through [`Self::set_leased_load`].
     #[must_use]
     pub fn unknown_loads(
         &self,
@@ -411,19 +450,23 @@ impl<'a> Assigner<'a> {
             .workers
             .iter()
             .filter_map(|id| self.batch.workers.get(id));
-        let unknown = workers.filter(|free| !self.loads.contains_key(&key(free.worker)));
-        let mut agents: Vec<AgentId> = unknown.map(|free| free.worker.agent).collect();
+        let workers_without_load =
+            workers.filter(|free_worker| !self.loads.contains_key(&key(free_worker.worker)));
+        let mut agents: Vec<AgentId> = workers_without_load
+            .map(|free_worker| free_worker.worker.agent)
+            .collect();
         agents.sort_unstable();
         agents.dedup();
         agents
     }
 
+    /// Sets the claims of an agent that has no socket, and therefore holds its tasks by lease.
     pub fn set_leased_load(&mut self, agent: AgentId, load: Load) {
         self.loads.insert((agent, None), load);
     }
 
-    /// Assigns the rows at a lane's front. A row has no job if another transaction has locked its
-    /// task.
+    /// Assigns the jobs that the store has read from the front of a lane. A row has no job if
+    /// another transaction has locked its task.
     pub fn assign_queued(&mut self, cursor: &mut Cursor<'_>, rows: Vec<(Place, Option<Job>)>) {
         let Cursor {
             scan,
@@ -433,14 +476,15 @@ impl<'a> Assigner<'a> {
         } = cursor;
         found.is_end = rows.len() < *limit;
 
-        for (place, job) in rows {
-            found.last = place;
+        for (row_key, job) in rows {
+            found.last = row_key;
             let mut job = job.filter(|job| !self.jobs.contains_key(&job.id));
             let worker = job.as_mut().and_then(|job| self.assign(job, rotation));
+
             if job.as_ref().is_some_and(Job::is_limited) {
                 found.limited += 1;
             } else if worker.is_none() {
-                found.left.get_or_insert(place);
+                found.left.get_or_insert(row_key);
                 found.unfit += usize::from(!rotation.workers.is_empty());
             }
 
@@ -452,8 +496,8 @@ impl<'a> Assigner<'a> {
         *limit = self.rows_for(scan, rotation);
     }
 
-    /// Whether the scan has reached the end of a provider's own lane, so that its direct tasks come
-    /// next.
+    /// Returns whether the scan has reached the end of an agent's private lane. The store then
+    /// reads the agent's direct tasks next.
     #[must_use]
     pub fn wants_direct(&self, cursor: &Cursor<'_>) -> bool {
         cursor.found.is_end
@@ -462,7 +506,7 @@ impl<'a> Assigner<'a> {
                 .contains_key(&AgentId::from_bytes(cursor.scan.lane))
     }
 
-    /// Queues a provider's direct tasks, and assigns them to its pool.
+    /// Turns an agent's direct tasks into queued tasks, and assigns them to the agent's workers.
     pub fn assign_direct(&mut self, cursor: &mut Cursor<'_>, jobs: Vec<Job>) {
         cursor.found.is_end = jobs.len() < cursor.limit;
         for mut job in jobs {
@@ -472,14 +516,17 @@ impl<'a> Assigner<'a> {
                 self.jobs.insert(job.id, job);
             }
         }
+
         cursor.found.is_end &= !cursor.rotation.is_full();
     }
 
-    /// Has the lane scanned again from this position.
+    /// Requests a later scan of the lane, starting at this position.
     pub fn scan_again(&mut self, lane: Lane, position: i64) {
         self.result.queued.insert(lane, position);
     }
 
+    /// Records the result of a scan. If the scan reached the end of its lane, the remaining workers
+    /// become available for new jobs.
     pub fn end_scan(&mut self, cursor: Cursor<'_>) {
         self.result.scanned.push(Some(cursor.found));
         if cursor.found.is_end {
@@ -491,13 +538,13 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Adds the batch's new jobs. A task that finds an idle worker is claimed before it is ever
+    /// Adds the batch's new jobs. If a worker is idle, a new task is claimed before it is first
     /// stored.
     pub fn assign_new(&mut self) {
-        let mut idle = std::mem::take(&mut self.idle);
-        let turns = self.jobs.extract_if(.., |_, job| job.as_created.is_some());
-        let mut new: Vec<Job> = turns.map(|(_, job)| job).collect();
-        new.extend(
+        let mut idle_workers = std::mem::take(&mut self.idle);
+        let new_turns = self.jobs.extract_if(.., |_, job| job.as_created.is_some());
+        let mut new_jobs: Vec<Job> = new_turns.map(|(_, job)| job).collect();
+        new_jobs.extend(
             self.batch
                 .new_jobs
                 .iter()
@@ -505,44 +552,51 @@ impl<'a> Assigner<'a> {
                 .cloned(),
         );
 
-        // A job that this batch has requeued goes first, and no scan has seen it yet.
+        // A job that this batch has requeued must run before the new jobs of its lane. No scan has
+        // seen that job yet, so the lane's idle workers are saved for it.
         for job in self.jobs.values().filter(|job| job.needs_position()) {
-            idle.remove(&job.entry_lane());
+            idle_workers.remove(&job.entry_lane());
         }
 
-        new.iter_mut()
-            .for_each(|job| self.admission.rules().set_fair_tag(job));
-        for mut job in in_fair_order(new) {
+        for job in &mut new_jobs {
+            self.admission.rules().set_fair_tag(job);
+        }
+
+        for mut job in in_fair_order(new_jobs) {
             if job.task().is_some() {
-                let rotation = idle.entry(job.lane).or_default();
+                let rotation = idle_workers.entry(job.lane).or_default();
                 self.assign(&mut job, rotation);
             }
             self.jobs.insert(job.id, job);
         }
     }
 
-    /// A child is added only if its parent has accepted it, and has not ended later in the same
-    /// batch. The retry of a child may also join a parent that had ended before.
+    /// Returns whether a new job is to be stored. A child is stored only if its parent has accepted
+    /// the child and has not ended later in this batch. The retry of a child is also stored if the
+    /// parent had already ended.
     fn is_accepted(&self, job: &Job) -> bool {
         if self.result.repeated.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
         }
+
         let Some(parent) = job.task().and_then(Task::parent) else {
             return true;
         };
         let Some(parent) = self.jobs.get(&parent) else {
             return false;
         };
+
         if parent.work.children.contains(&job.id) {
             return !parent.work.status().is_final();
         }
 
-        let mut answered = self.batch.events.iter().zip(&self.result.answers);
-        answered
-            .any(|((_, event), answer)| *event == Event::AddRetriedChild(job.id) && answer.is_ok())
+        let mut event_results = self.batch.events.iter().zip(&self.result.answers);
+        event_results
+            .any(|((_, event), result)| *event == Event::AddRetriedChild(job.id) && result.is_ok())
     }
 
-    /// By agent: the leases that began in this batch.
+    /// Summarises, for each agent, the leases that began in this batch. A lease is a claim by a
+    /// worker without a socket.
     fn new_leases(&self) -> BTreeMap<AgentId, Load> {
         let mut leases: BTreeMap<AgentId, Load> = BTreeMap::new();
         for job in self.jobs.values() {
@@ -559,13 +613,16 @@ impl<'a> Assigner<'a> {
         leases
     }
 
-    /// The agents whose older leases must be added before [`Self::finish`]. Such a lease must learn
-    /// only that it is no longer alone, or no longer the only suspect.
+    /// Returns the agents whose older leases the store must add before [`Self::finish`], so that
+    /// the load recorded on those leases is updated. An update is needed only if an older lease was
+    /// the agent's only claim, or if the agent has just claimed a suspect.
     #[must_use]
     pub fn agents_with_stale_leases(&self) -> Vec<AgentId> {
-        let is_stale = |(agent, new): &(AgentId, Load)| {
+        let is_stale = |(agent, new_load): &(AgentId, Load)| {
             let claims = self.claims.get(agent);
-            claims.is_some_and(|claims| *claims as u32 == new.claims + 1 || new.suspects > 0)
+            claims.is_some_and(|claims| {
+                *claims as u32 == new_load.claims + 1 || new_load.suspects > 0
+            })
         };
         self.new_leases()
             .into_iter()
@@ -574,22 +631,23 @@ impl<'a> Assigner<'a> {
             .collect()
     }
 
-    /// Notes on each lease the current load of its agent, because no node knows that load when the
-    /// lease runs out.
+    /// Records the agent's current load on each of its leases. When a lease expires, the load shows
+    /// whether another job could have crashed the worker, and no node has that information in
+    /// memory.
     fn note_leased_loads(&mut self) {
         for agent in self.new_leases().into_keys() {
             let Some(claims) = self.claims.get(&agent) else {
                 continue;
             };
 
-            let known = self.loads.get(&(agent, None)).copied().unwrap_or_default();
-            let load = known.peak(Load::of_claims(*claims as u32));
-            let claimed = self
+            let stored_load = self.loads.get(&(agent, None)).copied().unwrap_or_default();
+            let load = stored_load.peak(Load::of_claims(*claims as u32));
+            let claimed_jobs = self
                 .jobs
                 .values_mut()
                 .filter(|job| job.work.held().is_some());
 
-            for claim in claimed.filter_map(|job| job.work.claim.as_mut()) {
+            for claim in claimed_jobs.filter_map(|job| job.work.claim.as_mut()) {
                 if claim.agent == agent && claim.socket.is_none() {
                     claim.load = claim.load.peak(load);
                 }
@@ -597,12 +655,14 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// The jobs and the rules' rows to write, and the result without them.
+    /// Returns the jobs to write, the changes to the rules' counters, and the rest of the batch's
+    /// result.
     #[must_use]
     pub fn finish(mut self) -> (Vec<Job>, RuleChanges, BatchResult) {
         self.note_leased_loads();
         self.note_workers_of_turns();
         self.expire_needless_questions();
+
         for job in self.jobs.values_mut() {
             let conversation = job
                 .turn_of()
@@ -621,21 +681,25 @@ impl<'a> Assigner<'a> {
     }
 }
 
-/// New jobs as an empty lane would order them: parties alternate, each with its most urgent first.
+/// Sorts new jobs into the order that they would have in an empty lane. The submitters
+/// (`Job::party`) alternate, and each submitter's most urgent job comes first.
 fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     jobs.sort_by_cached_key(Job::priority);
-    let mut counts: HashMap<[u8; 16], usize> = HashMap::new();
+
+    let mut job_counts: HashMap<[u8; 16], usize> = HashMap::new();
     let mut by_position = BTreeMap::new();
     for job in jobs {
-        let count = counts.entry(job.party()).or_default();
+        let count = job_counts.entry(job.party()).or_default();
         *count += 1;
         by_position.insert((*count, job.id), job);
     }
+
     by_position.into_values().collect()
 }
 
-/// Of all events of a queue, a direct task accepts only those that its provider causes and that
-/// need a queue entry.
+/// Checks that an event is allowed for a direct task, which the event then turns into a queued
+/// task. Only events that need a queue entry are allowed, and a worker's event must come from the
+/// task's provider.
 fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
     match event {
         Event::Claim(worker, _) if worker.agent == task.provider => {

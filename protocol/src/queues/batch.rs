@@ -1,4 +1,8 @@
-//! A batch: all that a node's queues have to do at one moment, applied in one transaction.
+//! Defines the input and the result of a batch. A batch collects all pending work of a node's
+//! queues, and applies it in one database transaction.
+//!
+//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
+//! capability. A *turn* is a task that belongs to a conversation.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -30,67 +34,79 @@ pub struct FreeWorker {
     /// Requested lease duration.
     pub lease_ms: Option<i64>,
     pub filter: Arc<WorkFilter>,
+    /// The number of free slots.
     pub free: usize,
-    /// The load of the worker's socket. For a worker without a socket, the store is asked.
+    /// The jobs that the worker's socket has claimed. For a worker without a socket, the store
+    /// provides this information instead.
     pub load: Load,
 }
 
-/// A node's view of the sticky workers in its cluster. It answers from memory.
+/// Knows, without I/O, which sticky workers are connected to the cluster. A sticky worker has asked
+/// to get back the tasks that it has run before.
 pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
-    /// Whether the worker is connected to any node, and wants its tasks of this capability back.
+    /// Returns whether the worker is connected to any node as a sticky worker for this capability.
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool;
 }
 
-/// Shows other nodes that the claims of this node's sockets are alive.
+/// A node's periodic proof to other nodes that the claims of its connected workers are still valid.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
+    /// The id of the node's row in the table `holders`, to which those claims refer.
     pub holder: u64,
     pub node: SmolStr,
 }
 
-/// Events apply first, then new turns take their places. Free slots then go to the jobs that scans
-/// find. Room in the rules goes to those too, and then to the jobs in wait lanes. New jobs get what
-/// is left of both.
+/// The work for one transaction, which is done in this order:
+///
+/// 1. The events are applied.
+/// 2. The new turns are added to their conversations.
+/// 3. The scans assign queued jobs to free workers.
+/// 4. Jobs that wait for a rule's limit are released, as far as the rule allows.
+/// 5. The new jobs get the remaining workers and the remaining capacity of the rules.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     pub now: Timestamp,
+    /// Since when this node has been reachable for workers without interruption.
     pub serving: Serving,
+    /// A random number that spreads out the delays before retries.
     pub chance: u8,
     pub heartbeat: Option<Heartbeat>,
-    /// In order.
+    /// The events to apply, in order.
     pub events: Vec<(TaskId, Event)>,
     pub scans: Vec<Scan>,
-    /// Whether to look at the allowances that are due.
+    /// Whether to check the limit counters whose waiting jobs may now be able to run.
     pub has_due_allowances: bool,
-    /// Jobs to add, in order. The store must have no reason to refuse one but a known key, for that
-    /// would fail the batch.
+    /// The jobs to add, in order. Any error other than a duplicate idempotency key would fail the
+    /// entire batch, so a job that the store might reject must not be included.
     pub new_jobs: Vec<Job>,
     /// Turns to add to their conversations, in order.
     pub new_turns: Vec<NewTurn>,
-    /// Schedules to fire. A batch with these has no other work.
+    /// The schedules to run. A batch with schedules has no other work.
     pub firings: Vec<Firing>,
-    /// For the lanes of new tasks: workers for which nothing older waits, longest idle first.
+    /// For each lane that gets new tasks, the ids of the workers for which no older job is waiting.
+    /// The worker that has been idle longest comes first.
     pub idle: HashMap<Lane, Vec<u64>>,
-    /// For the lanes of new tasks: a position below which no job waits.
+    /// For each lane that gets new tasks, a lower bound on the positions of its queued jobs.
     pub floors: HashMap<Lane, i64>,
-    /// The workers that `scans` and `idle` name.
+    /// The workers that the scans and the lists of idle workers refer to, by id.
     pub workers: HashMap<u64, FreeWorker>,
-    /// Claims held by each agent's sockets on this node. The store does the counting for agents not
-    /// listed.
+    /// The number of jobs that each agent has claimed through sockets on this node. The store
+    /// counts the claims of the agents that are not listed.
     pub claims: HashMap<AgentId, usize>,
-    /// Per agent.
+    /// The maximum number of claims for one agent.
     pub claims_max: usize,
     /// The setting `tasks.require_base_price`.
     pub require_base_price: bool,
-    /// Whether all nodes know that a task's older answers are in a table of their own.
+    /// Whether every node's release can read a task's older answers from their separate table.
     pub may_store_answers: bool,
-    /// Whether all nodes keep the last worker up to date, and hide its name from other owners.
+    /// Whether every node's release updates a task's last worker, and hides the worker's name from
+    /// other owners.
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
-    /// Whether the store may leave out the tasks whose locks another transaction keeps, instead of
-    /// waiting for those.
+    /// Whether the store may skip the tasks that another transaction has locked, instead of waiting
+    /// for their locks.
     pub may_defer: bool,
-    /// The tasks that the previous batch has left out.
+    /// The tasks that the previous batch skipped because they were locked.
     pub deferred: HashSet<TaskId>,
     pub limits: Arc<Limits>,
 }
@@ -105,7 +121,7 @@ impl Batch {
                 && self.new_turns.is_empty())
     }
 
-    /// The batch's new jobs, turns included.
+    /// Returns all jobs that the batch adds, including turns and scheduled tasks.
     pub fn additions(&self) -> impl Iterator<Item = &Job> {
         let turns = self.new_turns.iter().map(|turn| &turn.job);
         self.new_jobs
@@ -114,17 +130,18 @@ impl Batch {
             .chain(self.firings.iter().filter_map(Firing::job))
     }
 
-    /// The tasks that have an event for which `is_wanted` holds, and those that a firing cancels.
-    pub fn affected_tasks(&self, is_wanted: fn(&Event) -> bool) -> impl Iterator<Item = TaskId> {
-        let named = self
+    /// Returns the tasks that have an event that matches the predicate, and the tasks that a
+    /// schedule's new run cancels.
+    pub fn affected_tasks(&self, predicate: fn(&Event) -> bool) -> impl Iterator<Item = TaskId> {
+        let tasks_with_events = self
             .events
             .iter()
-            .filter(move |(_, event)| is_wanted(event))
+            .filter(move |(_, event)| predicate(event))
             .map(|(task, _)| *task);
-        named.chain(self.firings.iter().filter_map(Firing::interrupted))
+        tasks_with_events.chain(self.firings.iter().filter_map(Firing::interrupted))
     }
 
-    /// The batch without the events and additions of these tasks.
+    /// Returns a copy of the batch without the events, new jobs and new turns of these tasks.
     #[must_use]
     pub fn without(&self, tasks: &HashSet<TaskId>) -> Self {
         let mut rest = self.clone();
@@ -140,7 +157,7 @@ impl Batch {
         let mut agents: Vec<AgentId> = self
             .workers
             .values()
-            .map(|free| free.worker.agent)
+            .map(|free_worker| free_worker.worker.agent)
             .collect();
 
         for (_, event) in &self.events {
@@ -158,44 +175,45 @@ impl Batch {
 /// The result of a [`Batch`].
 #[derive(Clone, Debug, Default)]
 pub struct BatchResult {
-    /// The tasks that were left out. All other fields are about the batch [`Batch::without`] them.
+    /// The tasks that were skipped because they were locked. All other fields refer to the batch
+    /// that [`Batch::without`] returns for these tasks.
     pub deferred: HashSet<TaskId>,
-    /// Per event: the latest attempt number after applying it, or the rejection.
+    /// The result of each event: the task's attempt number afterwards, or the error.
     pub answers: Vec<Result<u32, Refusal>>,
-    /// The new jobs that were not added, because a task has their key.
+    /// The new jobs that were not added, because another task has the same idempotency key.
     pub repeated: HashSet<TaskId>,
     /// The new jobs that were not added, because a rule limits open tasks.
     pub rejected: HashMap<TaskId, Refusal>,
-    /// Per new turn.
+    /// The result of each new turn.
     pub placed: Vec<Result<Placed, Refusal>>,
     pub conversations: ConversationChanges,
-    /// The events from outside that were not refused, in order.
+    /// The external events that were accepted, in order.
     pub deliveries: Vec<Delivery>,
-    /// The schedules that were fired, as they are now.
+    /// The new state of the schedules that were run.
     pub fired: Vec<Schedule>,
-    /// Per scan: its result, or `None` if no slot was free.
+    /// The result of each scan, or `None` if none of the scan's workers had a free slot.
     pub scanned: Vec<Option<Scanned>>,
     /// Pairs of worker id and claimed job.
     pub assigned: Vec<(u64, TaskId)>,
-    /// The current state of every queued job that was named or changed.
+    /// The current state of every queued job that the batch referred to or changed.
     pub jobs: HashMap<TaskId, Arc<Job>>,
     /// The lowest position of newly queued jobs, by lane.
     pub queued: HashMap<Lane, i64>,
-    /// When the first of the allowances that it has changed is due.
+    /// The earliest time at which one of the changed limit counters must be checked again.
     pub allowance_due_at: Option<Timestamp>,
 }
 
-/// What a batch has changed of conversations.
+/// The changes that a batch has made to conversations.
 #[derive(Clone, Debug, Default)]
 pub struct ConversationChanges {
     pub created: Vec<Conversation>,
     pub updated: Vec<Conversation>,
     pub new_turns: Vec<TurnEntry>,
-    /// Pairs of a stored turn and the new turn that it follows from now on.
+    /// Pairs of a stored turn and the new turn that becomes its predecessor.
     pub moved_turns: Vec<(TaskId, TaskId)>,
-    /// The waiting instructions that leave their branch for a new one, in order, each with the turn
-    /// that it now follows.
+    /// The waiting instructions (turns such as reminders, which no user wrote) that move to a new
+    /// branch of their conversation, in order. Each is paired with its new predecessor.
     pub carried_instructions: Vec<(TaskId, Position)>,
-    /// In the order of their versions.
+    /// The changes to individual turns, in the order of their versions.
     pub turns: Vec<TurnChange>,
 }

@@ -1,4 +1,6 @@
-//! Turns due schedules into a batch, and the result of that batch into their runs.
+//! Builds the batch (one queue transaction) that creates the tasks of due schedules, and records
+//! the batch's result in each schedule's list of runs. A *firing* is one update of a schedule,
+//! together with the task that the update starts.
 
 use super::batch::{Batch, BatchResult};
 use crate::base::time::Timestamp;
@@ -9,10 +11,11 @@ use crate::tasks::lifecycle::event::Event;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Ending;
 
-/// The batch that starts the tasks of these firings, which are among those of `batch`.
+/// Returns a batch that creates the tasks of these firings. Its time and limits come from `batch`,
+/// which contains the firings.
 #[must_use]
 pub fn batch_of(firings: &[&Firing], batch: &Batch) -> Batch {
-    let mut starting = Batch {
+    let mut new_batch = Batch {
         now: batch.now,
         serving: batch.serving,
         floors: batch.floors.clone(),
@@ -21,33 +24,37 @@ pub fn batch_of(firings: &[&Firing], batch: &Batch) -> Batch {
     };
 
     for start in firings.iter().filter_map(|firing| firing.start.as_ref()) {
-        if let Some(task) = start.interrupted {
-            let ending = Ending::cancelled(Some("a newer run of the schedule replaced this task"));
-            starting.events.push((task, Event::End(ending, None)));
+        if let Some(task_id) = start.interrupted {
+            let cancellation =
+                Ending::cancelled(Some("a newer run of the schedule replaced this task"));
+            new_batch
+                .events
+                .push((task_id, Event::End(cancellation, None)));
         }
         match &start.work {
-            NewWork::Task(job) => starting.new_jobs.push(Job::clone(job)),
-            NewWork::Turn(turn) => starting.new_turns.push(NewTurn::clone(turn)),
+            NewWork::Task(job) => new_batch.new_jobs.push(Job::clone(job)),
+            NewWork::Turn(turn) => new_batch.new_turns.push(NewTurn::clone(turn)),
         }
     }
 
-    starting
+    new_batch
 }
 
-/// The schedules as they are to be stored, given the result of [`batch_of`].
+/// Returns the schedules to store, each with the outcome of its run. `result` is the result of the
+/// batch from [`batch_of`].
 #[must_use]
 pub fn fired(firings: &[&Firing], result: &BatchResult, now: Timestamp) -> Vec<Schedule> {
-    let mut placed = result.placed.iter();
+    let mut turn_results = result.placed.iter();
     let mut schedules = Vec::new();
     for Firing { schedule, start } in firings {
         let mut schedule = schedule.clone();
         if let Some(start) = start {
-            let place = if matches!(start.work, NewWork::Turn(_)) {
-                placed.next()
+            let turn_result = if matches!(start.work, NewWork::Turn(_)) {
+                turn_results.next()
             } else {
                 None
             };
-            let run = match (place, result.rejected.get(&start.job().id)) {
+            let run = match (turn_result, result.rejected.get(&start.job().id)) {
                 (Some(Err(refusal)), _) | (_, Some(refusal)) => Run::refused(start.due_at, refusal),
                 _ => Run {
                     due_at: start.due_at,

@@ -1,4 +1,6 @@
-//! Matches workers to the tasks they may claim.
+//! Decides which tasks a worker may claim, and which lanes can contain those tasks. A lane is the
+//! queue for one capability and one audience. The audience says whose agents may run a task: one
+//! owner's, one team's or anybody's.
 
 use std::collections::HashSet;
 
@@ -14,7 +16,9 @@ use crate::tasks::record::Task;
 use crate::tasks::record::terms::{Lane, QueueAudience};
 use crate::tasks::steps::versions::RecordReader;
 
+/// An agent is barred from public tasks after losing or releasing this many of them in a row.
 const STRIKES_MAX: u32 = 5;
+/// The length of the ban, which doubles each time.
 const BARRED: Backoff = Backoff {
     first_ms: 60_000,
     max_ms: 3_600_000,
@@ -24,51 +28,53 @@ const BARRED: Backoff = Backoff {
 #[derive(Clone, Debug)]
 pub struct Candidate {
     pub agent: Agent,
-    /// Only teams whose channel the agent has joined, because teams add members without their
-    /// consent.
+    /// The teams whose channel the agent has joined. Membership alone is not enough, because a team
+    /// can add members without their consent.
     pub teams: Vec<TeamId>,
-    /// The agents that the worker's agent blocks or is blocked by.
+    /// The agents that this agent blocks or is blocked by.
     pub blocked: HashSet<AgentId>,
-    /// Whether the agent is temporarily barred from `anybody` tasks after losing or releasing too
-    /// many.
+    /// Whether the agent is temporarily barred from public tasks (audience `anybody`), because it
+    /// has lost or released too many of them.
     pub is_barred: bool,
 }
 
-/// A worker's filter on the tasks it is eligible for.
+/// The conditions with which a worker narrows down the tasks that its agent may claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkFilter {
     /// Limits the worker to these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
-    /// Does not apply to cleanups, or to tasks that name this provider.
+    /// The lowest price that the worker accepts. It does not apply to cleanup tasks, or to tasks
+    /// that name this agent as their provider.
     pub min_price: Option<Amount>,
-    /// Set if the worker reads step records.
+    /// Set if the worker can replay step records.
     pub records: Option<RecordReader>,
     /// The name of the worker's process.
     pub name: Option<String>,
-    /// How long the work that this worker has begun waits for it.
+    /// How long a task that this worker has run before stays reserved for this worker.
     pub sticky_ms: Option<i64>,
 }
 
 impl WorkFilter {
-    /// The versions whose tasks the worker continues.
+    /// Returns the handler versions whose tasks the worker can continue.
     pub fn versions(&self) -> impl Iterator<Item = u32> + Clone {
         self.records.iter().flat_map(RecordReader::versions)
     }
 
+    /// Returns whether the worker can replay the step records that the task already has, if any.
     #[must_use]
     pub fn may_continue(&self, task: &Task) -> bool {
         let recorded = task.queue.as_ref().and_then(|record| record.recorded);
-        recorded.is_none_or(|task| {
+        recorded.is_none_or(|recorded| {
             self.records
                 .as_ref()
-                .is_some_and(|reader| reader.may_continue(task))
+                .is_some_and(|reader| reader.may_continue(recorded))
         })
     }
 
     fn cover(&self, capability: &str) -> bool {
         self.capabilities
             .as_ref()
-            .is_none_or(|wanted| has(wanted, capability))
+            .is_none_or(|allowed| has(allowed, capability))
     }
 }
 
@@ -90,7 +96,8 @@ impl Candidate {
             .filter(|capability| filter.cover(capability))
     }
 
-    /// The trigger handlers that a worker serves. It has to name them.
+    /// Returns the trigger handlers (handlers for messages, offers and votes) that the worker runs.
+    /// The worker must list them explicitly in its filter.
     pub fn triggers<'a>(&'a self, filter: &'a WorkFilter) -> impl Iterator<Item = &'a String> {
         filter
             .capabilities
@@ -99,14 +106,16 @@ impl Candidate {
             .filter(|name| self.agent.handlers.has_trigger(name))
     }
 
-    /// Whether a worker takes the tasks that name its agent. Anybody can give those the name of a
-    /// trigger handler, so the workers of such handlers take none.
+    /// Returns whether the worker takes tasks that are addressed to its agent. A worker that runs
+    /// trigger handlers does not, because any client could address a task to the agent under a
+    /// trigger handler's name.
     #[must_use]
     pub fn takes_named(&self, filter: &WorkFilter) -> bool {
         self.triggers(filter).next().is_none()
     }
 
-    /// The lanes that may hold tasks for this agent, other than those that name a provider.
+    /// Returns the lanes that can contain tasks for this worker, except the lane of tasks that are
+    /// addressed to its agent.
     #[must_use]
     pub fn lanes(&self, filter: &WorkFilter) -> Vec<Lane> {
         let mut lanes = Vec::new();
@@ -118,18 +127,18 @@ impl Candidate {
                 );
             }
 
-            let own = QueueAudience::Handler(self.agent.id);
+            let handler_audience = QueueAudience::Handler(self.agent.id);
             lanes.extend(
                 self.triggers(filter)
-                    .map(|name| own.lane_of_version(&canonical_name(name), version)),
+                    .map(|name| handler_audience.lane_of_version(&canonical_name(name), version)),
             );
         }
 
         lanes
     }
 
-    /// Whether the agent may keep a claimed task of this capability. An inactive agent may, but
-    /// cannot claim new ones.
+    /// Returns whether the agent may keep a task of this capability that it has already claimed. An
+    /// inactive agent may keep its tasks, but cannot claim new ones.
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
         self.agent.status.may_connect()
@@ -140,7 +149,7 @@ impl Candidate {
     /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
     pub fn may_claim(&self, task: &Task, filter: &WorkFilter, require_base_price: bool) -> bool {
-        let Some(terms) = task.queue.as_ref().map(|record| &record.terms) else {
+        let Some(options) = task.queue.as_ref().map(|record| &record.terms) else {
             return false;
         };
 
@@ -149,22 +158,22 @@ impl Candidate {
             return false;
         }
 
-        if terms.policy.is_named {
+        if options.policy.is_named {
             return agent.id == task.provider
                 && agent.status.may_connect()
                 && filter.cover(&task.capability);
         }
 
-        if let QueueAudience::Handler(recipient) = terms.audience {
+        if let QueueAudience::Handler(recipient) = options.audience {
             let is_served = self
                 .triggers(filter)
                 .any(|name| canonical_name(name) == task.capability);
             return agent.id == recipient && agent.status.may_connect() && is_served;
         }
 
-        // A handler's raised price does not apply to work that the agent has begun. A required base
-        // price always applies.
-        let keeps_its_price = task
+        // If the agent has raised its handler's price since it began this task, the old price still
+        // applies. This exception does not cover a base price that the server requires.
+        let has_begun_at_old_price = task
             .queue
             .as_ref()
             .is_some_and(|record| record.workers.contains(&agent.id))
@@ -174,30 +183,43 @@ impl Candidate {
             agent: Some(task.client),
             owner: task.client_owner,
         };
-        (agent.id != task.client || task.admits_own_client())
+        let is_public = options.audience == QueueAudience::Anybody;
+        let is_cleanup = task.cleanup().is_some();
+
+        let is_eligible = (agent.id != task.client || task.admits_own_client())
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)
-            && self.audiences().any(|audience| audience == terms.audience)
-            && (terms.audience != QueueAudience::Anybody
-                || !self.is_barred && agent.is_visible_to(&client))
-            && terms.admit(agent.id, agent.reputation())
+            && self
+                .audiences()
+                .any(|audience| audience == options.audience)
+            && (!is_public || (!self.is_barred && agent.is_visible_to(&client)))
+            && options.admit(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
-            && agent.takes_work_from.admits(agent.id, agent.owner, &client)
-            && (keeps_its_price
-                || task.cleanup().is_some()
-                || task.pays_enough(agent, require_base_price))
+            && agent.takes_work_from.admits(agent.id, agent.owner, &client);
+        if !is_eligible {
+            return false;
+        }
+        if is_cleanup {
+            return true;
+        }
+
+        let meets_agent_price =
+            has_begun_at_old_price || task.pays_enough(agent, require_base_price);
+        meets_agent_price
             && filter
                 .min_price
-                .filter(|_| task.cleanup().is_none())
-                .is_none_or(|least| task.fixed_price().unwrap_or_default() >= least)
+                .is_none_or(|min_price| task.fixed_price().unwrap_or_default() >= min_price)
     }
 }
 
-/// Until when an agent is barred from `anybody` tasks after losing or releasing so many in a row.
+/// Returns the end of the ban from public tasks that begins when an agent has lost or released
+/// `strikes` such tasks in a row. Returns `None` if this number does not begin a ban.
 #[must_use]
-pub fn barred_until(in_a_row: u32, now: Timestamp) -> Option<Timestamp> {
-    let doublings = (in_a_row / STRIKES_MAX)
-        .checked_sub(1)
-        .filter(|_| in_a_row.is_multiple_of(STRIKES_MAX))?;
+pub fn barred_until(strikes: u32, now: Timestamp) -> Option<Timestamp> {
+    if !strikes.is_multiple_of(STRIKES_MAX) {
+        return None;
+    }
+
+    let doublings = (strikes / STRIKES_MAX).checked_sub(1)?;
     Some(now.plus_ms(BARRED.delay_ms(doublings).cast_signed()))
 }

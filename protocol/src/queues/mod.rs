@@ -1,15 +1,20 @@
-//! Work queues: one worker claims a task, another takes over if that one is lost, and there is one
-//! result.
+//! The logic of work queues. One worker claims a task, and another worker takes over if the first
+//! one is lost. Each task has exactly one result.
 //!
-//! A *lane* is the queue for one capability and audience. What happens to one task is in
+//! A *job* is an entry in a queue: usually a task, and sometimes a realtime message. A *lane* is
+//! one queue of jobs that need the same capability and are open to the same workers. A *batch* is
+//! one database transaction that changes many jobs. The state machine of a single task is in
 //! [`crate::tasks::lifecycle`].
 //!
 //! # Layout
-//! * [`request`]: worker requests; [`view`]: queue statistics
-//! * [`planner`]: which lanes a node scans; [`batch`]: what it does in one transaction;
-//!   [`assigner`]: who gets which job
-//! * [`relations`]: parents, children and conversations within a batch
-//! * [`matching`]: eligibility; [`firings`]: the batch that starts scheduled tasks
+//! * [`request`] validates the requests of workers, and [`view`] has the queue statistics.
+//! * [`planner`] chooses the lanes that a node reads next.
+//! * [`batch`] defines the input and the result of a batch.
+//! * [`assigner`] runs a batch, and chooses a worker for each job.
+//! * [`matching`] decides which tasks a worker may claim.
+//! * [`relations`] updates the parents, children and conversations of a batch's tasks.
+//! * [`open_limits`] rejects new tasks when their owner has too many open tasks.
+//! * [`firings`] builds the batch that starts scheduled tasks.
 
 pub mod assigner;
 pub mod batch;

@@ -1,4 +1,5 @@
-//! Applies the limits on open tasks to a batch's new tasks and turns.
+//! Enforces the rules that limit an owner's open (unfinished) tasks, when a batch adds new tasks
+//! and conversation turns. A batch is one transaction over many queued tasks.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -14,22 +15,27 @@ use crate::tasks::lifecycle::event::Signal;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 
-/// A new turn's task with the tag `conversation`, which it otherwise gets only when it is placed.
-/// Returns `None` if no limit can reject the turn. A posted result or a reminder is never rejected,
-/// because it would be lost.
+/// Returns a copy of a new turn's task to check against the limits, or `None` if no limit can
+/// reject the turn. A posted result or a reminder is never rejected, because nobody would send it
+/// again.
 fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
-    let task = turn.job.task().filter(|_| !turn.cannot_be_resent)?;
-    let mut task = rules
-        .sets
-        .get(&counting_owner(task)?)?
-        .values()
-        .any(Rule::limits_open)
-        .then(|| task.clone())?;
+    if turn.cannot_be_resent {
+        return None;
+    }
+
+    let task = turn.job.task()?;
+    let owner_rules = rules.sets.get(&counting_owner(task)?)?;
+    if !owner_rules.values().any(Rule::limits_open) {
+        return None;
+    }
+
+    // Rules can match on the conversation, but the task is linked to it only after this check.
+    let mut task = task.clone();
     task.queue.as_mut()?.links.conversation = Some(turn.conversation.id);
     Some(task)
 }
 
-/// The new tasks and turns whose counters the batch must lock.
+/// Returns the new tasks and turns whose counters of open tasks the batch must lock.
 #[must_use]
 pub fn submissions<'a>(batch: &'a Batch, rules: &Rulebook) -> Vec<Cow<'a, Task>> {
     let turns = batch
@@ -46,7 +52,8 @@ pub fn submissions<'a>(batch: &'a Batch, rules: &Rulebook) -> Vec<Cow<'a, Task>>
         .collect()
 }
 
-/// Checks a new turn that will send these signals to older turns.
+/// Checks a new turn against the limits. `signals` are the signals that the turn will send to older
+/// turns. An older turn that is cancelled as a result no longer counts.
 pub(super) fn check_turn<'j>(
     counts: &OpenCounts,
     rules: &Rulebook,
@@ -57,33 +64,32 @@ pub(super) fn check_turn<'j>(
         return Ok(());
     };
 
-    let cancelled = signals.filter(|(job, signal)| {
-        let mut tried = Job::clone(job);
-        tried.take_signal(Signal::clone(signal), task.created_at);
-        tried.work.cancellation.is_some()
-    });
-    counts.check(
-        rules,
-        &task,
-        &cancelled
-            .filter_map(|(job, _)| job.task())
-            .collect::<Vec<_>>(),
-    )
+    let mut cancelled_tasks = Vec::new();
+    for (job, signal) in signals {
+        let mut trial_job = job.clone();
+        trial_job.take_signal(signal.clone(), task.created_at);
+        if trial_job.work.cancellation.is_some() {
+            cancelled_tasks.extend(job.task());
+        }
+    }
+
+    counts.check(rules, &task, &cancelled_tasks)
 }
 
-/// Counts a turn that was just placed.
+/// Counts a turn that has just been added to its conversation.
 pub(super) fn count_turn(
     counts: &mut OpenCounts,
     rules: &Rulebook,
     jobs: &BTreeMap<TaskId, Job>,
-    turn: TaskId,
+    turn_id: TaskId,
 ) {
-    if let Some(task) = jobs.get(&turn).and_then(Job::task) {
+    if let Some(task) = jobs.get(&turn_id).and_then(Job::task) {
         counts.add(rules, task);
     }
 }
 
-/// Admits the batch's new tasks in order, and adds the others to `result.rejected`.
+/// Counts the batch's new tasks in order, and adds each task that exceeds a limit to
+/// `result.rejected`.
 pub(super) fn check_new_jobs(
     counts: &mut OpenCounts,
     rules: &Rulebook,
@@ -94,19 +100,17 @@ pub(super) fn check_new_jobs(
         return;
     }
 
-    let mut rejected_keys = HashMap::new();
+    let mut rejected_keys: HashMap<_, Refusal> = HashMap::new();
     for task in batch.new_jobs.iter().filter_map(Job::task) {
-        let key = task.payment.request;
+        let idempotency_key = task.payment.request;
         if result.repeated.contains(&task.id) {
-            // The repeat of a rejected task would otherwise be told that the task exists.
-            result.rejected.extend(
-                rejected_keys
-                    .get(&key)
-                    .cloned()
-                    .map(|refusal| (task.id, refusal)),
-            );
+            // A duplicate of a rejected task gets the same error. Its client would otherwise be
+            // told that the task already exists.
+            if let Some(refusal) = rejected_keys.get(&idempotency_key).cloned() {
+                result.rejected.insert(task.id, refusal);
+            }
         } else if let Err(refusal) = counts.check(rules, task, &[]) {
-            rejected_keys.insert(key, refusal.clone());
+            rejected_keys.insert(idempotency_key, refusal.clone());
             result.rejected.insert(task.id, refusal);
         } else {
             counts.add(rules, task);

@@ -1,5 +1,12 @@
-//! Plans a node's queue scans: which lanes may hold work, from which position, and for which idle
-//! workers.
+//! Plans a node's scans. A *lane* is one queue of jobs (usually tasks), ordered by position, and a
+//! *scan* reads rows from the front of a lane in order to assign them to idle workers.
+//!
+//! The planner remembers which lanes may contain jobs, and which rows did not match which worker,
+//! so that the store reads as few rows as possible. It does no I/O.
+//!
+//! A worker is either a socket or one HTTP request that waits for tasks. When the wait time of a
+//! request is over, the request is *finishing*: it stays until its lanes have been scanned. A
+//! request that is still finishing after several batches (queue transactions) is *overdue*.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -11,10 +18,10 @@ use crate::tasks::record::terms::Lane;
 const LANES_MAX: usize = 16;
 /// Maximum rows read per lane and transaction.
 const ROWS_MAX: usize = 256;
-/// Maximum rows skipped per lane for a request whose wait is over.
+/// A finishing request gives up on a lane after skipping this many rows.
 const WALK_MAX: usize = 5_000;
-/// How many batches a request whose wait is over still reacts to new jobs, which its own scan may
-/// have unblocked.
+/// For this many batches, a finishing request still considers newly queued jobs, because its own
+/// scan may have unblocked them.
 const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
@@ -24,38 +31,41 @@ const SKIPPED_MS_MAX: u64 = 60_000;
 pub struct Scan {
     pub lane: Lane,
     pub from: Place,
-    /// The workers to serve, longest idle first.
+    /// The ids of the workers to serve, longest idle first.
     pub workers: Vec<u64>,
-    /// Rows to read beyond the workers' free slots, because earlier rows did not match them.
+    /// The number of rows to read in addition to the workers' free slots, because earlier rows did
+    /// not match these workers.
     pub spare: usize,
 }
 
 impl Scan {
-    /// Rows to read for `free` slots.
+    /// Returns how many rows to read for this many free slots.
     #[must_use]
-    pub fn rows(&self, free: usize) -> usize {
-        (free + self.spare).min(ROWS_MAX)
+    pub fn rows(&self, free_slots: usize) -> usize {
+        (free_slots + self.spare).min(ROWS_MAX)
     }
 }
 
 /// The result of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scanned {
+    /// The key of the last row that was read.
     pub last: Place,
-    /// The first row left unclaimed.
+    /// The key of the first row that no worker claimed.
     pub left: Option<Place>,
-    /// Rows that matched no worker with a free slot.
+    /// The number of rows that matched no worker with a free slot.
     pub unfit: usize,
-    /// Rows that have moved to a wait lane.
+    /// The number of rows that left the lane to wait for a rule's limit.
     pub limited: usize,
     /// Whether the scan reached the end of the lane.
     pub is_end: bool,
 }
 
-/// The prefix of a lane known to hold nothing for a worker.
+/// The rows at the front of a lane that are known not to match one worker.
 #[derive(Clone, Copy, Debug, Default)]
 struct Skipped {
     until: Place,
+    /// Whether the skipped rows reach to the end of the lane.
     is_end: bool,
     rows: usize,
 }
@@ -63,48 +73,51 @@ struct Skipped {
 #[derive(Debug, Default)]
 struct LaneState {
     workers: usize,
-    /// Workers with free slots, longest idle first.
+    /// The ids of the workers with free slots, keyed by the tick at which each became idle.
     idle: BTreeMap<u64, u64>,
-    /// Lower bound on the position of queued jobs; `None` if the lane is empty.
+    /// A lower bound on the keys of the queued jobs, or `None` if the lane is empty.
     floor: Option<Place>,
-    /// Where the lane was last found empty. Below it lie only the index entries of earlier jobs,
-    /// which PostgreSQL keeps for as long as any older transaction is open.
+    /// The position at which the lane was last found empty. Scans start there to avoid the index
+    /// entries of deleted jobs, which PostgreSQL retains while any older transaction is open.
     emptied_at: i64,
+    /// The rows that each worker has skipped, by worker id.
     skipped: HashMap<u64, Skipped>,
-    /// When `skipped` was last cleared.
+    /// When the skipped rows were last forgotten.
     skipped_since_ms: u64,
+    /// The tick of the lane's last scan.
     served: u64,
-    /// The rows that the last scan has moved to wait lanes. More of them are likely to follow.
+    /// The number of rows that a rule's limit held back in the last scan. More such rows are likely
+    /// to follow.
     limited: usize,
-    /// An overdue request leads only every second scan, so that the workers behind it are still
-    /// served.
+    /// Whether an overdue request decides where the next scan starts. It does so only for every
+    /// second scan, so that workers at earlier positions are still served.
     is_turn_of_overdue: bool,
 }
 
 impl LaneState {
-    /// The position from which a worker needs the lane to be scanned.
-    fn start_for(&self, worker: u64) -> Place {
+    /// Returns the key at which a scan for this worker must start.
+    fn start_for(&self, worker_id: u64) -> Place {
         self.skipped
-            .get(&worker)
+            .get(&worker_id)
             .map(|skipped| skipped.until)
             .max(self.floor)
             .unwrap_or(START)
     }
 
-    /// Whether a request whose wait is over still needs a scan of this lane.
-    fn delays(&self, worker: u64) -> bool {
-        self.may_have_for(worker)
+    /// Returns whether a finishing request still has to wait for a scan of this lane.
+    fn delays(&self, worker_id: u64) -> bool {
+        self.may_have_for(worker_id)
             && self
                 .skipped
-                .get(&worker)
+                .get(&worker_id)
                 .is_none_or(|skipped| skipped.rows < WALK_MAX)
     }
 
-    fn may_have_for(&self, worker: u64) -> bool {
+    fn may_have_for(&self, worker_id: u64) -> bool {
         self.floor.is_some()
             && !self
                 .skipped
-                .get(&worker)
+                .get(&worker_id)
                 .is_some_and(|skipped| skipped.is_end)
     }
 }
@@ -116,21 +129,22 @@ struct WorkerState {
     idle_since: u64,
 }
 
-/// The requests whose wait is over, and the number of batches that were planned since.
+/// The finishing requests by worker id, each with the number of batches planned since its wait
+/// ended.
 #[derive(Debug, Default)]
 struct Finishing(HashMap<u64, u64>);
 
 impl Finishing {
-    /// Nothing restarts the scan of an overdue request, because that scan might otherwise never end
-    /// on a busy lane.
-    fn is_overdue(&self, worker: u64) -> bool {
+    /// Returns whether the request has been finishing for too long. The scan of an overdue request
+    /// is never restarted, because it might otherwise never end on a busy lane.
+    fn is_overdue(&self, worker_id: u64) -> bool {
         self.0
-            .get(&worker)
+            .get(&worker_id)
             .is_some_and(|batches| *batches > GRACE_BATCHES)
     }
 }
 
-/// A node's workers and their lanes.
+/// Tracks a node's workers and their lanes, and plans the next scans.
 #[derive(Debug, Default)]
 pub struct ScanPlanner {
     lanes: HashMap<Lane, LaneState>,
@@ -138,29 +152,31 @@ pub struct ScanPlanner {
     /// Lanes that may hold a job for some worker.
     active: HashSet<Lane>,
     finishing: Finishing,
+    /// A logical clock that orders idle workers and scanned lanes.
     count: u64,
 }
 
 impl ScanPlanner {
     /// Registers a worker for these lanes. It has no free slots until [`Self::set_free`].
-    pub fn register(&mut self, worker: u64, mut lanes: Vec<Lane>) {
-        let before = self
+    pub fn register(&mut self, worker_id: u64, mut lanes: Vec<Lane>) {
+        let previous_lanes = self
             .workers
-            .get(&worker)
+            .get(&worker_id)
             .map_or(&[][..], |entry| &entry.lanes);
-        let known: HashMap<Lane, i64> = before
+        let previous_min_positions: HashMap<Lane, i64> = previous_lanes
             .iter()
             .map(|lane| (*lane, self.floor(*lane)))
             .collect();
 
-        self.leave_lanes(worker);
+        self.leave_lanes(worker_id);
         lanes.sort_unstable();
         lanes.dedup();
+
         for lane in &lanes {
             let state = self.lanes.entry(*lane).or_default();
             state.workers += 1;
             state.floor.get_or_insert(
-                known
+                previous_min_positions
                     .get(lane)
                     .map_or(START, |position| (*position, START.1)),
             );
@@ -170,7 +186,7 @@ impl ScanPlanner {
         }
 
         self.workers.insert(
-            worker,
+            worker_id,
             WorkerState {
                 lanes,
                 ..WorkerState::default()
@@ -179,16 +195,16 @@ impl ScanPlanner {
     }
 
     /// Unregisters a worker.
-    pub fn unregister(&mut self, worker: u64) {
-        self.finishing.0.remove(&worker);
-        self.leave_lanes(worker);
+    pub fn unregister(&mut self, worker_id: u64) {
+        self.finishing.0.remove(&worker_id);
+        self.leave_lanes(worker_id);
     }
 
-    fn leave_lanes(&mut self, worker: u64) {
-        self.set_free(worker, 0);
+    fn leave_lanes(&mut self, worker_id: u64) {
+        self.set_free(worker_id, 0);
         for lane in self
             .workers
-            .remove(&worker)
+            .remove(&worker_id)
             .into_iter()
             .flat_map(|entry| entry.lanes)
         {
@@ -196,7 +212,7 @@ impl ScanPlanner {
                 continue;
             };
             state.workers -= 1;
-            state.skipped.remove(&worker);
+            state.skipped.remove(&worker_id);
             if state.workers == 0 {
                 self.lanes.remove(&lane);
             }
@@ -204,11 +220,11 @@ impl ScanPlanner {
     }
 
     /// Sets a worker's free slots. Any change moves it to the back of the idle list.
-    pub fn set_free(&mut self, worker: u64, free: usize) {
+    pub fn set_free(&mut self, worker_id: u64, free_slots: usize) {
         let Some(entry) = self
             .workers
-            .get_mut(&worker)
-            .filter(|entry| entry.free != free)
+            .get_mut(&worker_id)
+            .filter(|entry| entry.free != free_slots)
         else {
             return;
         };
@@ -219,48 +235,49 @@ impl ScanPlanner {
                 continue;
             };
             state.idle.remove(&entry.idle_since);
-            if free > 0 {
-                state.idle.insert(self.count, worker);
-                if state.may_have_for(worker) {
+            if free_slots > 0 {
+                state.idle.insert(self.count, worker_id);
+                if state.may_have_for(worker_id) {
                     self.active.insert(*lane);
                 }
             }
         }
 
-        entry.free = free;
+        entry.free = free_slots;
         entry.idle_since = self.count;
     }
 
     #[must_use]
-    pub fn free(&self, worker: u64) -> usize {
-        self.workers.get(&worker).map_or(0, |entry| entry.free)
+    pub fn free(&self, worker_id: u64) -> usize {
+        self.workers.get(&worker_id).map_or(0, |entry| entry.free)
     }
 
-    /// Notes that a request's wait is over. The request gets its response once its lanes are
-    /// scanned.
-    pub fn finish(&mut self, worker: u64) {
-        self.finishing.0.insert(worker, 0);
+    /// Marks a request as finishing, because its wait time is over. The request gets its response
+    /// once its lanes have been scanned.
+    pub fn finish(&mut self, worker_id: u64) {
+        self.finishing.0.insert(worker_id, 0);
     }
 
-    /// The requests whose wait is over.
+    /// Returns the worker ids of the finishing requests.
     pub fn finishing(&self) -> impl Iterator<Item = u64> {
         self.finishing.0.keys().copied()
     }
 
-    /// Whether all the worker's lanes were scanned to the end or to the skip limit.
+    /// Returns whether all of the worker's lanes have been scanned to the end, or up to the limit
+    /// on skipped rows.
     #[must_use]
-    pub fn has_nothing_for(&self, worker: u64) -> bool {
+    pub fn has_nothing_for(&self, worker_id: u64) -> bool {
         let lanes = self
             .workers
-            .get(&worker)
+            .get(&worker_id)
             .into_iter()
             .flat_map(|entry| &entry.lanes);
         !lanes
             .filter_map(|lane| self.lanes.get(lane))
-            .any(|state| state.delays(worker))
+            .any(|state| state.delays(worker_id))
     }
 
-    /// A position below which the lane holds no job, as far as hints and polls have shown.
+    /// Returns a lower bound on the positions of the lane's jobs, as far as this node knows.
     #[must_use]
     pub fn floor(&self, lane: Lane) -> i64 {
         self.lanes.get(&lane).map_or(START.0, |state| {
@@ -270,7 +287,7 @@ impl ScanPlanner {
         })
     }
 
-    /// Whether a lane was found empty, and nothing was queued since.
+    /// Returns whether the lane was found empty, and no job has been queued since.
     #[must_use]
     pub fn is_empty(&self, lane: Lane) -> bool {
         self.lanes
@@ -278,16 +295,19 @@ impl ScanPlanner {
             .is_some_and(|state| state.floor.is_none())
     }
 
-    /// Up to `count` workers with free slots for which the lane holds nothing, longest idle first.
+    /// Returns up to `count` workers with free slots that match no stored job of the lane, longest
+    /// idle first.
     #[must_use]
     pub fn idle_workers(&self, lane: Lane, count: usize) -> Vec<u64> {
         let Some(state) = self.lanes.get(&lane) else {
             return Vec::new();
         };
 
-        // An overdue request may have ignored a job that comes before the new ones.
-        let is_up_to_date =
-            |worker: &u64| !state.may_have_for(*worker) && !self.finishing.is_overdue(*worker);
+        // An overdue request ignores newly queued jobs, so an older job may still be waiting for
+        // that request.
+        let is_up_to_date = |worker_id: &u64| {
+            !state.may_have_for(*worker_id) && !self.finishing.is_overdue(*worker_id)
+        };
         state
             .idle
             .values()
@@ -303,90 +323,88 @@ impl ScanPlanner {
         self.lanes.keys().copied().collect()
     }
 
-    /// Signals that a job was queued at this position.
+    /// Records that a job was queued at this position, so that the lane is scanned from there.
     pub fn hint(&mut self, lane: Lane, position: i64) {
         let Some(state) = self.lanes.get_mut(&lane) else {
             return;
         };
 
-        let place = (position, START.1);
-        state.floor = Some(state.floor.map_or(place, |floor| floor.min(place)));
+        let row_key = (position, START.1);
+        state.floor = Some(state.floor.map_or(row_key, |min_key| min_key.min(row_key)));
+
         for (_, skipped) in state
             .skipped
             .iter_mut()
-            .filter(|(worker, _)| !self.finishing.is_overdue(**worker))
+            .filter(|(worker_id, _)| !self.finishing.is_overdue(**worker_id))
         {
-            skipped.until = skipped.until.min(place);
+            skipped.until = skipped.until.min(row_key);
             skipped.is_end = false;
         }
 
         self.active.insert(lane);
     }
 
-    /// Scans again, for one worker, the rows that did not match that worker.
-    pub fn rescan(&mut self, worker: u64) {
+    /// Forgets which rows did not match this worker, so that they are scanned again.
+    pub fn rescan(&mut self, worker_id: u64) {
         for lane in self
             .workers
-            .get(&worker)
+            .get(&worker_id)
             .into_iter()
             .flat_map(|entry| &entry.lanes)
         {
-            if self
-                .lanes
-                .get_mut(lane)
-                .and_then(|state| state.skipped.remove(&worker))
-                .is_some()
+            if let Some(state) = self.lanes.get_mut(lane)
+                && state.skipped.remove(&worker_id).is_some()
             {
                 self.active.insert(*lane);
             }
         }
     }
 
-    /// Reports a lane's lowest position in the store. Skipped rows are rescanned after a delay that
-    /// grows with their number.
+    /// Records the lowest position that a periodic poll has found in a lane. Skipped rows are
+    /// scanned again after a delay that grows with their number.
     pub fn polled(&mut self, lane: Lane, position: i64, now_ms: u64) {
         let Some(state) = self.lanes.get_mut(&lane) else {
             return;
         };
 
-        let rows = state
+        let skipped_rows = state
             .skipped
             .values()
             .map(|skipped| skipped.rows)
             .max()
             .unwrap_or(0);
-        if now_ms >= state.skipped_since_ms + (rows as u64).min(SKIPPED_MS_MAX) {
+        if now_ms >= state.skipped_since_ms + (skipped_rows as u64).min(SKIPPED_MS_MAX) {
             state
                 .skipped
-                .retain(|worker, _| self.finishing.is_overdue(*worker));
+                .retain(|worker_id, _| self.finishing.is_overdue(*worker_id));
             state.skipped_since_ms = now_ms;
             self.hint(lane, position);
         }
     }
 
-    /// The scans to run now. Lanes are served round-robin.
+    /// Returns the scans for the next batch. The lanes that were scanned least recently come first.
     pub fn plan(&mut self) -> Vec<Scan> {
-        self.finishing
-            .0
-            .values_mut()
-            .for_each(|batches| *batches += 1);
+        for batch_count in self.finishing.0.values_mut() {
+            *batch_count += 1;
+        }
+
         self.active.retain(|lane| {
             let state = self.lanes.get(lane).filter(|state| state.floor.is_some());
             state.is_some_and(|state| {
                 state
                     .idle
                     .values()
-                    .any(|worker| state.may_have_for(*worker))
+                    .any(|worker_id| state.may_have_for(*worker_id))
             })
         });
 
-        let mut waiting: Vec<_> = self
+        let mut active_lanes: Vec<_> = self
             .active
             .iter()
             .filter_map(|lane| self.lanes.get_key_value(lane))
             .collect();
-        waiting.sort_unstable_by_key(|(_, state)| state.served);
-        waiting
+        active_lanes.sort_unstable_by_key(|(_, state)| state.served);
+        active_lanes
             .into_iter()
             .take(LANES_MAX)
             .map(|(lane, state)| self.next_scan(*lane, state))
@@ -394,44 +412,54 @@ impl ScanPlanner {
     }
 
     fn next_scan(&self, lane: Lane, state: &LaneState) -> Scan {
-        let may_lead = |worker: &u64| {
+        let may_lead = |worker_id: &u64| {
             state.is_turn_of_overdue
-                && self.finishing.is_overdue(*worker)
-                && state.delays(*worker)
+                && self.finishing.is_overdue(*worker_id)
+                && state.delays(*worker_id)
                 && self
                     .workers
-                    .get(worker)
+                    .get(worker_id)
                     .is_some_and(|entry| entry.free > 0 && entry.lanes.contains(&lane))
         };
 
-        // A shared scan starts at the worker that is furthest behind, which would hold an overdue
-        // request back.
-        let leaders = self.finishing().filter(may_lead);
-        let leader = leaders.max_by_key(|worker| {
+        // A scan for several workers normally starts at the earliest key that any of them needs,
+        // which would delay an overdue request. The scan therefore starts at the key of an overdue
+        // request (the leader), and leaves out the workers that need earlier rows.
+        let possible_leaders = self.finishing().filter(may_lead);
+        let leader = possible_leaders.max_by_key(|worker_id| {
             (
-                state.start_for(*worker),
-                Reverse(self.workers[worker].idle_since),
+                state.start_for(*worker_id),
+                Reverse(self.workers[worker_id].idle_since),
             )
         });
-        let lead = leader.map(|worker| state.start_for(worker));
-        let joins = |worker: &u64| {
-            state.may_have_for(*worker) && lead.is_none_or(|lead| state.start_for(*worker) >= lead)
+        let leader_start = leader.map(|worker_id| state.start_for(worker_id));
+
+        let joins_scan = |worker_id: &u64| {
+            state.may_have_for(*worker_id)
+                && leader_start
+                    .is_none_or(|leader_start| state.start_for(*worker_id) >= leader_start)
         };
         let mut workers: Vec<u64> = state
             .idle
             .values()
             .copied()
-            .filter(joins)
+            .filter(joins_scan)
             .take(ROWS_MAX)
             .collect();
 
         workers.extend(leader.filter(|leader| !workers.contains(leader)));
-        let skipped_rows = |worker| state.skipped.get(worker).map_or(0, |skipped| skipped.rows);
+
+        let skipped_rows = |worker_id| {
+            state
+                .skipped
+                .get(worker_id)
+                .map_or(0, |skipped| skipped.rows)
+        };
         Scan {
             lane,
             from: workers
                 .iter()
-                .map(|worker| state.start_for(*worker))
+                .map(|worker_id| state.start_for(*worker_id))
                 .min()
                 .unwrap_or(START),
             spare: workers.iter().map(skipped_rows).min().unwrap_or(0) + 4 * state.limited,
@@ -439,41 +467,51 @@ impl ScanPlanner {
         }
     }
 
-    /// Records a scan's result. Free slots must already be updated.
-    pub fn scanned(&mut self, scan: &Scan, found: Scanned) {
+    /// Records the result of a scan. The workers' free slots must already have been updated.
+    pub fn scanned(&mut self, scan: &Scan, result: Scanned) {
         let Some(state) = self.lanes.get_mut(&scan.lane) else {
             return;
         };
 
         self.count += 1;
         state.served = self.count;
-        state.limited = found.limited;
+        state.limited = result.limited;
         state.is_turn_of_overdue = !state.is_turn_of_overdue;
-        let is_from_floor = state.floor == Some(scan.from);
-        if is_from_floor {
-            state.floor = found.left.or((!found.is_end).then_some(found.last));
+
+        let started_at_front = state.floor == Some(scan.from);
+        if started_at_front {
+            let resume_key = if result.is_end {
+                None
+            } else {
+                Some(result.last)
+            };
+            state.floor = result.left.or(resume_key);
             if state.floor.is_none() {
-                state.emptied_at = found.last.0;
+                state.emptied_at = result.last.0;
             }
         }
 
-        // If no row is left, the new floor holds the progress, but only until the next hint lowers
-        // that floor.
-        let has_skipped_rows = !is_from_floor || found.left.is_some();
-        let keeps_progress = |worker: &&u64| {
-            (has_skipped_rows || self.finishing.is_overdue(**worker))
-                && self.workers.get(worker).is_some_and(|entry| entry.free > 0)
+        // If no row was skipped, the lane's new lower bound is enough to remember the progress. An
+        // overdue request still needs its own record, because the next queued job may lower that
+        // bound.
+        let has_skipped_rows = !started_at_front || result.left.is_some();
+        let needs_own_progress = |worker_id: &&u64| {
+            (has_skipped_rows || self.finishing.is_overdue(**worker_id))
+                && self
+                    .workers
+                    .get(worker_id)
+                    .is_some_and(|entry| entry.free > 0)
         };
 
-        for worker in scan.workers.iter().filter(keeps_progress) {
-            let skipped = state.skipped.entry(*worker).or_default();
+        for worker_id in scan.workers.iter().filter(needs_own_progress) {
+            let skipped = state.skipped.entry(*worker_id).or_default();
             // The scan may have reread, for other workers, rows that this worker had already
             // skipped.
-            if found.last >= skipped.until || found.is_end {
+            if result.last >= skipped.until || result.is_end {
                 *skipped = Skipped {
-                    until: skipped.until.max(found.last),
-                    is_end: found.is_end,
-                    rows: skipped.rows + found.unfit,
+                    until: skipped.until.max(result.last),
+                    is_end: result.is_end,
+                    rows: skipped.rows + result.unfit,
                 };
             }
         }

@@ -1,13 +1,18 @@
-//! The part of a batch that concerns several tasks at once: parents and children, and the turns of
-//! conversations.
+//! Updates related tasks within a batch (one transaction over many queued tasks): parents and their
+//! children, and the turns of a conversation.
 //!
-//! A task's effects reach its relatives as signals, in the same transaction and before the next
-//! event. A signal never ends a task, because only the streams of the tasks that events name are
-//! locked. It marks the task as cancelled, and the next event about it, usually the tick that
-//! follows at once, ends it.
+//! A change to one task reaches its relatives as a *signal*, an internal notification that is
+//! applied in the same transaction, before the next event. For example, a child that ends wakes its
+//! parent.
 //!
+//! A signal never ends a task, because ending a task requires the lock on its stream, and the batch
+//! has locked only the streams of the tasks that have an event. Instead, a signal marks the task as
+//! cancelled. The task's next event, usually a timer tick that follows at once, then ends the task.
 //! Cancelling a large tree therefore takes many small transactions, and any node can finish the
-//! cancellation.
+//! work.
+//!
+//! An *instruction* is a turn that no user wrote, such as a reminder or a result that another task
+//! has posted. A *steering message* is a correction that a user sends to a running turn.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -33,22 +38,23 @@ use crate::tasks::record::{Task, TaskStatus};
 
 pub(super) type Jobs = BTreeMap<TaskId, Job>;
 
-/// What the store must read before a batch can go on.
+/// The records that the store must read before the batch can continue.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Missing {
     Jobs(Vec<TaskId>),
+    /// The details of a turn that has ended with unhandled steering messages.
     SteeredTurn(TaskId),
 }
 
-/// The store fills in the public fields.
+/// The conversations and pending signals of one batch. The store fills in the public fields.
 #[derive(Default)]
 pub struct Relations {
     /// The conversations that the transaction has locked.
     pub conversations: BTreeMap<ConversationId, Conversation>,
-    /// The stored turns that new ones name, as their previous one or by their key.
+    /// The stored turns that new turns refer to, either as their predecessor or by idempotency key.
     pub known_turns: Vec<TurnEntry>,
-    /// How many conversations the owners of new conversations have, by the owner's id and by its
-    /// agent's id.
+    /// The number of existing conversations of each owner that creates a new one. There is one
+    /// count under the owner's id, and one under the id of the owner's client agent.
     pub counts: HashMap<[u8; 16], usize>,
     /// The version after which each new conversation begins.
     pub base_versions: HashMap<ConversationId, u64>,
@@ -60,10 +66,14 @@ pub struct Relations {
     new_turns: Vec<TurnEntry>,
     moved_turns: Vec<(TaskId, TaskId)>,
     carried_instructions: Vec<(TaskId, Position)>,
+    /// The signals that have not been delivered yet, each with its recipient.
     signals: VecDeque<(TaskId, Signal)>,
-    /// Turns that have ended with steering messages.
+    /// The turns that have ended with unhandled steering messages, which may become a follow-up
+    /// turn.
     steered: Vec<TaskId>,
+    /// The tasks that the store has already been asked to read.
     requested: HashSet<TaskId>,
+    /// The balance, in millionths, that each client has left to pay for follow-up turns.
     funds: HashMap<AgentId, i64>,
 }
 
@@ -75,22 +85,22 @@ fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
     }
 }
 
-/// A person who interrupts a turn does not mean a reminder that waits behind it, and has never seen
-/// that.
+/// Returns whether a job ignores this signal. An interruption does not cancel an instruction that
+/// is still waiting, because the user has not seen the instruction and cannot have meant it.
 fn is_spared(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::Interrupt(_))
         && matches!(job.work.phase, Phase::Held(_))
         && job.task().is_some_and(Task::is_instruction)
 }
 
-/// Whether a person's turn has come to wait behind a scheduled one, which may be far back among a
-/// morning's digests.
+/// Returns whether the signal shows that a user's new turn is waiting for this scheduled turn. The
+/// scheduled turn may be far back in the queue, behind many other scheduled tasks.
 fn delays_person(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
 }
 
-/// A deletion cancels the poster and removes the conversation. A post or a retry that was on its
-/// way must not create it again.
+/// Rejects a posted or retried turn that would recreate a deleted conversation. The turn may have
+/// been in flight while the deletion removed the conversation and cancelled the posting task.
 fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Result<(), Refusal> {
     let is_open = |job: &Job| !job.work.status().is_final() && job.work.cancellation.is_none();
     if turn
@@ -107,28 +117,32 @@ fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Resul
     if !conversation_exists && turn.job.task().is_some_and(Task::is_retry) {
         return Err(ErrorCode::NotFound.into());
     }
+
     Ok(())
 }
 
 impl Relations {
-    /// Asks once for the jobs among `ids` that are not loaded.
+    /// Requests the jobs among `ids` that are not loaded. Each job is requested only once, because
+    /// it may not exist.
     fn request(&mut self, jobs: &Jobs, mut ids: Vec<TaskId>) -> Option<Missing> {
         ids.retain(|id| !jobs.contains_key(id) && self.requested.insert(*id));
         (!ids.is_empty()).then_some(Missing::Jobs(ids))
     }
 
-    /// What [`Self::check_limits`] needs: questions must also fit the root.
+    /// Requests the ancestors of a task that asks questions. [`Self::check_limits`] needs them,
+    /// because questions also count against the limits of the root task.
     pub(super) fn missing_for(
         &mut self,
         jobs: &Jobs,
-        id: TaskId,
+        task_id: TaskId,
         event: &Event,
     ) -> Option<Missing> {
         event.questions().first()?;
-        self.request(jobs, jobs.get(&id)?.record()?.links.ancestors.clone())
+        self.request(jobs, jobs.get(&task_id)?.record()?.links.ancestors.clone())
     }
 
-    /// Under a limit on open tasks, [`Self::add_turn`] needs the turns that a new one may replace.
+    /// Requests the open turns that a new turn may cancel. [`Self::add_turn`] needs them only if a
+    /// rule limits open tasks.
     pub(super) fn missing_for_turn(&mut self, jobs: &Jobs, turn: &NewTurn) -> Option<Missing> {
         if self.open_counts.is_empty() || turn.cannot_be_resent {
             return None;
@@ -152,16 +166,17 @@ impl Relations {
 
         match event {
             Event::Call(worker, _, Act::Wait(wait)) if worker.agent == task.provider => {
-                let new = job.work.waits.unasked(&wait.questions);
-                if new.is_empty() {
+                let new_questions = job.work.waits.unasked(&wait.questions);
+                if new_questions.is_empty() {
                     return Ok(());
                 }
+
                 let root = job
                     .record()
                     .and_then(|record| jobs.get(&record.links.root()?));
                 root.into_iter()
                     .chain([job])
-                    .try_for_each(|job| job.work.waits.check_room(&new, limits))
+                    .try_for_each(|job| job.work.waits.check_room(&new_questions, limits))
             }
             Event::AddChild { .. } | Event::AddRetriedChild(_) => {
                 check_below(job.work.children.len(), limit!(limits, open_children_max))
@@ -171,8 +186,8 @@ impl Relations {
                     job.work.steering.len() + job.work.waits.answering_messages.len(),
                     limit!(limits, notes_per_task_max),
                 )?;
-                // A steering message may later become a turn, and that turn cannot be refused any
-                // more.
+                // A steering message may later become a turn, which cannot be rejected at that
+                // point. The conversation's length is therefore checked now.
                 let conversation = task.turn_of().and_then(|id| self.conversations.get(&id));
                 conversation.map_or(Ok(()), |conversation| conversation.check_length(limits))
             }
@@ -180,27 +195,28 @@ impl Relations {
         }
     }
 
-    /// Applies an event, and notes what its effects mean for other tasks.
+    /// Applies an event to a job, and queues the resulting signals for related tasks.
     pub(super) fn apply(
         &mut self,
         job: &mut Job,
         event: &Event,
         batch: &Batch,
     ) -> Result<(), Refusal> {
-        let earlier = job.effects.len();
-        let answer = job.apply(event, batch.now, batch.chance);
-        for effect in &job.effects[earlier..] {
+        let earlier_effect_count = job.effects.len();
+        let result = job.apply(event, batch.now, batch.chance);
+
+        for effect in &job.effects[earlier_effect_count..] {
             self.signals.extend(signals::of_effect(job, effect));
-            if let Effect::Ended(ending, _) = effect
+            if let Effect::Ended(outcome, _) = effect
                 && let Some(conversation) =
                     job.turn_of().and_then(|id| self.conversations.get_mut(&id))
             {
                 self.signals.extend(
                     conversation
                         .end_turn(job.id)
-                        .map(|next| (next, Signal::Begin)),
+                        .map(|next_turn| (next_turn, Signal::Begin)),
                 );
-                if ending.status != TaskStatus::Cancelled
+                if outcome.status != TaskStatus::Cancelled
                     && !job.work.steering.is_empty()
                     && !conversation.is_deleted
                 {
@@ -209,10 +225,10 @@ impl Relations {
             }
         }
 
-        answer
+        result
     }
 
-    /// Delivers signals until none is left, or the store must read something.
+    /// Delivers signals until none is left, or until the store must read more records.
     pub(super) fn deliver(&mut self, jobs: &mut Jobs, batch: &Batch) -> Option<Missing> {
         if let Some(steered) = self.steered_turn.take() {
             self.add_follow_up(jobs, steered, batch.now);
@@ -230,7 +246,8 @@ impl Relations {
                     if delays_person(job, &signal) {
                         job.move_to_front();
                     }
-                    let _never_refused = self.apply(job, &Event::Signal(signal), batch);
+                    // The state machine never rejects a signal.
+                    let _ = self.apply(job, &Event::Signal(signal), batch);
                 }
             }
         }
@@ -238,31 +255,34 @@ impl Relations {
         self.steered.pop().map(Missing::SteeredTurn)
     }
 
+    /// Turns the unhandled steering messages of an ended turn into a new turn.
     fn add_follow_up(
         &mut self,
         jobs: &mut Jobs,
         steered: SteeredTurn,
         now: Timestamp,
     ) -> Option<()> {
-        let ended = jobs.get_mut(&steered.task.id)?;
-        let conversation = self.conversations.get(&ended.turn_of()?)?;
-        let funds = self
+        let ended_job = jobs.get_mut(&steered.task.id)?;
+        let conversation = self.conversations.get(&ended_job.turn_of()?)?;
+        let balance = self
             .funds
             .entry(steered.task.client)
             .or_insert(steered.balance.micros());
-        let (turn, messages) = steered.follow_up(ended, conversation, funds, now)?;
-        ended.settle_messages(messages);
+
+        let (turn, messages) = steered.follow_up(ended_job, conversation, balance, now)?;
+        ended_job.settle_messages(messages);
         self.append(jobs, &turn, conversation.head);
         Some(())
     }
 
-    fn find_turn(&self, is_wanted: impl Fn(&&TurnEntry) -> bool) -> Option<&TurnEntry> {
+    fn find_turn(&self, predicate: impl Fn(&&TurnEntry) -> bool) -> Option<&TurnEntry> {
         self.known_turns
             .iter()
             .chain(&self.new_turns)
-            .find(is_wanted)
+            .find(predicate)
     }
 
+    /// Adds a new turn to its conversation, which is created if this is its first turn.
     pub(super) fn add_turn(
         &mut self,
         jobs: &mut Jobs,
@@ -280,9 +300,9 @@ impl Relations {
             ));
         }
 
-        if let Some(first) = turn
+        if let Some(original_turn) = turn
             .key
-            .and_then(|key| self.find_turn(|known| known.key == Some(key)))
+            .and_then(|key| self.find_turn(|entry| entry.key == Some(key)))
         {
             let mismatch = || {
                 Refusal::field(
@@ -293,21 +313,21 @@ impl Relations {
                 )
             };
 
-            let is_same = first.message_fingerprint == turn.message_fingerprint;
-            return is_same
-                .then_some(Placed::Repeated(first.position.task))
-                .ok_or_else(mismatch);
+            if original_turn.message_fingerprint != turn.message_fingerprint {
+                return Err(mismatch());
+            }
+            return Ok(Placed::Repeated(original_turn.position.task));
         }
 
         let previous = match turn.previous {
             None => conversation.head,
             Some(None) => None,
             Some(Some(task)) => {
-                let named = self.find_turn(|known| {
-                    known.position.task == task && known.conversation == conversation.id
+                let requested_turn = self.find_turn(|entry| {
+                    entry.position.task == task && entry.conversation == conversation.id
                 });
                 Some(
-                    named
+                    requested_turn
                         .ok_or_else(|| no_such_turn("previous_task_id"))?
                         .position,
                 )
@@ -321,26 +341,27 @@ impl Relations {
                     .and_then(Job::task)
                     .is_some_and(Task::is_instruction)
         };
-        let instructions = conversation.open.iter().filter(is_instruction).count();
-        let mut signals = conversation.admit(turn, previous, instructions, limits)?;
+        let instruction_count = conversation.open.iter().filter(is_instruction).count();
+        let mut signals = conversation.admit(turn, previous, instruction_count, limits)?;
 
-        // An edit ends its branch, but a result that has not been told yet belongs to the whole
-        // conversation.
-        let is_carried = |(id, signal): &mut (TaskId, Signal)| {
+        // Editing a message cancels the open turns of the old branch. A waiting instruction
+        // concerns the entire conversation, so it moves to the new branch instead.
+        let is_carried_over = |(id, signal): &mut (TaskId, Signal)| {
             matches!(signal, Signal::Cancel(_))
                 && conversation.open.first() != Some(id)
                 && self.open_instructions.contains(id)
         };
-        let carried: Vec<TaskId> = signals
-            .extract_if(.., is_carried)
+        let carried_task_ids: Vec<TaskId> = signals
+            .extract_if(.., is_carried_over)
             .map(|(id, _)| id)
             .collect();
 
-        let signalled = signals
+        let signalled_jobs = signals
             .iter()
             .filter_map(|(id, signal)| Some((jobs.get(id)?, signal)));
-        let signalled = signalled.filter(|(job, signal)| !is_spared(job, signal));
-        open_limits::check_turn(&self.open_counts, rules, turn, signalled)?;
+        let signalled_jobs = signalled_jobs.filter(|(job, signal)| !is_spared(job, signal));
+        open_limits::check_turn(&self.open_counts, rules, turn, signalled_jobs)?;
+
         let is_first = conversation.turn_count == 0;
         let may_have_siblings =
             !is_first && previous.map(|previous| previous.task) != Some(conversation.last_turn);
@@ -352,9 +373,10 @@ impl Relations {
         self.signals.extend(signals);
         self.append(jobs, turn, previous);
         open_limits::count_turn(&mut self.open_counts, rules, jobs, turn.job.id);
+
         if let Some(conversation) = self.conversations.get_mut(&turn.conversation.id) {
             self.carried_instructions.extend(
-                carried
+                carried_task_ids
                     .into_iter()
                     .filter_map(|id| Some((id, conversation.move_to_end(id)?))),
             );
@@ -395,11 +417,12 @@ impl Relations {
             .get(&turn.conversation.id)
             .copied()
             .unwrap_or(0);
-        let new = || turn.conversation.clone().after_version(base_version);
+        let new_conversation = || turn.conversation.clone().after_version(base_version);
         let conversation = self
             .conversations
             .entry(turn.conversation.id)
-            .or_insert_with(new);
+            .or_insert_with(new_conversation);
+
         let (job, entry) = conversation.append(turn, previous);
         self.moved_turns
             .extend(turn.followers.map(|followers| (followers.first, job.id)));
@@ -407,23 +430,24 @@ impl Relations {
         self.new_turns.push(entry);
     }
 
-    /// The conversation that must be locked before a job is claimed, if it is not yet.
+    /// Returns the conversation that must be locked before this job can be claimed, unless it is
+    /// locked already.
     #[must_use]
     pub fn missing_conversation(&self, job: &Job) -> Option<ConversationId> {
         job.turn_of()
             .filter(|id| !self.conversations.contains_key(id))
     }
 
-    /// Gives each change of a turn its version.
+    /// Assigns a conversation version to each change of a turn, and returns all changes.
     pub(super) fn finish(mut self, jobs: &Jobs, now: Timestamp) -> ConversationChanges {
         let mut changes = ConversationChanges::default();
-        let before: Vec<u64> = self
+        let initial_versions: Vec<u64> = self
             .conversations
             .values()
             .map(|conversation| conversation.version)
             .collect();
 
-        let mut add = |job: &Job| {
+        let mut record_turn_change = |job: &Job| {
             let conversation = self.conversations.get_mut(&job.turn_of()?)?;
             changes
                 .turns
@@ -432,40 +456,43 @@ impl Relations {
         };
 
         for job in jobs.values().filter(|job| job.as_created.is_none()) {
-            add(job);
+            record_turn_change(job);
         }
 
         for entry in &mut self.new_turns {
             entry.version = jobs
                 .get(&entry.position.task)
-                .and_then(&mut add)
+                .and_then(&mut record_turn_change)
                 .unwrap_or(0);
         }
 
-        // Devices learn of a head that is not the newest turn as they learn of a patch.
-        let followed = self
+        // In these cases, the conversation no longer ends with its newest turn. Marking the
+        // conversation as patched makes clients reload it and see the new last turn.
+        let new_predecessors = self
             .carried_instructions
             .iter()
             .map(|(_, previous)| &previous.task);
 
-        for new in self
+        for task_id in self
             .moved_turns
             .iter()
             .map(|(_, retry)| retry)
-            .chain(followed)
+            .chain(new_predecessors)
         {
             let conversation = jobs
-                .get(new)
+                .get(task_id)
                 .and_then(|job| self.conversations.get_mut(&job.turn_of()?));
-            conversation
-                .into_iter()
-                .for_each(|changed| changed.patched_version = changed.next_version(now));
+            if let Some(conversation) = conversation {
+                conversation.patched_version = conversation.next_version(now);
+            }
         }
 
-        for (conversation, version) in self.conversations.into_values().zip(before) {
-            if version == conversation.base_version {
+        for (conversation, initial_version) in
+            self.conversations.into_values().zip(initial_versions)
+        {
+            if initial_version == conversation.base_version {
                 changes.created.push(conversation);
-            } else if version != conversation.version {
+            } else if initial_version != conversation.version {
                 changes.updated.push(conversation);
             }
         }

@@ -1,4 +1,5 @@
-//! Worker requests, shared by all transports.
+//! Parses and validates the requests that workers send in order to claim, renew and release tasks.
+//! All transports share this code.
 
 use std::sync::Arc;
 
@@ -32,14 +33,14 @@ const NAME_CHARS_MAX: usize = 200;
 const HOUR_MS: i64 = 3_600_000;
 const SLEEP_MS_MAX: i64 = 100 * DEADLINE_MS_MAX;
 
-/// A request's reference to a claim.
+/// Identifies a claim in a worker's request.
 #[derive(Clone, Copy, Debug, Deserialize)]
 pub struct ClaimRef {
     pub task_id: TaskId,
     pub attempt: Option<u32>,
 }
 
-/// `work.ready`
+/// The payload of `work.ready`, with which a worker on a socket asks for tasks.
 #[derive(Debug, Deserialize)]
 pub struct Ready {
     slots: i64,
@@ -50,7 +51,7 @@ pub struct Ready {
     sticky_ms: Option<i64>,
     /// The server closes the socket when it has been silent for this long.
     pub silence_ms: Option<i64>,
-    /// The claims that the process is still working on.
+    /// The claims that the worker's process is still working on, for example after a reconnect.
     pub holding: Option<Vec<ClaimRef>>,
 }
 
@@ -61,7 +62,7 @@ impl Ready {
         if self
             .holding
             .as_ref()
-            .is_some_and(|holding| holding.len() > HOLDING_MAX)
+            .is_some_and(|claims| claims.len() > HOLDING_MAX)
         {
             return Err(misfit(
                 "holding",
@@ -96,6 +97,7 @@ impl Ready {
     }
 }
 
+/// Validates the fields that socket and HTTP requests share, and builds the worker's filter.
 fn filter(
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
@@ -114,11 +116,13 @@ fn filter(
     }
 
     let capabilities = capabilities.filter(|capabilities| !capabilities.is_empty());
-    capabilities
-        .as_ref()
-        .map(|capabilities| check_capabilities(capabilities, limits))
-        .transpose()?;
-    records.iter().try_for_each(RecordReader::check)?;
+    if let Some(capabilities) = &capabilities {
+        check_capabilities(capabilities, limits)?;
+    }
+    if let Some(reader) = &records {
+        reader.check()?;
+    }
+
     Ok(WorkFilter {
         capabilities,
         min_price,
@@ -156,17 +160,15 @@ impl WorkRequest {
         within("lease_ms", self.lease_ms, LEASE_MS)?;
         let max = within("max", self.max, 1..=10)?.unwrap_or(1);
         let wait_ms = within("wait_ms", self.wait_ms, 0..=30_000)?.unwrap_or(0);
-        Ok((
-            max as usize,
-            wait_ms.unsigned_abs(),
-            filter(
-                self.capabilities.clone(),
-                self.min_price,
-                self.records.clone(),
-                self.name.clone(),
-                limits,
-            )?,
-        ))
+
+        let filter = filter(
+            self.capabilities.clone(),
+            self.min_price,
+            self.records.clone(),
+            self.name.clone(),
+            limits,
+        )?;
+        Ok((max as usize, wait_ms.unsigned_abs(), filter))
     }
 }
 
@@ -218,9 +220,10 @@ pub struct Renewal {
 impl Renewal {
     /// Validates the request. Returns the attempt and the action.
     pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
-        let read = |percent| {
+        let parse_percent = |percent| {
             Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))
         };
+
         let message = self.message.map(|text| text.0);
         let chars_max = limits.progress_message_chars_max;
         if message
@@ -233,11 +236,18 @@ impl Renewal {
             ));
         }
 
-        let input_needed = self
-            .input_needed
-            .filter(|_| self.questions.as_ref().is_none_or(Vec::is_empty));
+        // Explicit questions take precedence over the flag.
+        let has_questions = self
+            .questions
+            .as_ref()
+            .is_some_and(|questions| !questions.is_empty());
+        let input_needed = if has_questions {
+            None
+        } else {
+            self.input_needed
+        };
         let report = Report {
-            percent: self.percent.map(read).transpose()?,
+            percent: self.percent.map(parse_percent).transpose()?,
             message,
             input_needed,
         };
@@ -248,16 +258,14 @@ impl Renewal {
             charged: self.charged,
             ..Wait::new(Act::Renew(report))
         };
-        Ok((
-            self.attempt,
-            read_wait(
-                wait,
-                self.questions,
-                self.expires_ms,
-                self.checkpoint,
-                limits,
-            )?,
-        ))
+        let action = read_wait(
+            wait,
+            self.questions,
+            self.expires_ms,
+            self.checkpoint,
+            limits,
+        )?;
+        Ok((self.attempt, action))
     }
 }
 
@@ -305,6 +313,7 @@ impl Release {
         let message = self
             .reason
             .map(|text| cut_middle(&text.0, limits.progress_message_chars_max).into_owned());
+
         let limit = limit!(limits, open_children_max);
         if self
             .tasks
@@ -331,15 +340,15 @@ impl Release {
         let events = self.events.unwrap_or_default();
         check_awaited(&events)?;
 
-        // Beside another reason to wait, an empty list means that there are no children to wait
-        // for.
-        let is_only_reason = self.sleep_ms.is_none()
+        // If the task also waits for something else, an empty list of children is treated as
+        // absent.
+        let has_no_other_wait = self.sleep_ms.is_none()
             && events.is_empty()
             && self.questions.as_ref().is_none_or(Vec::is_empty);
         let wait = Wait {
             children: self
                 .tasks
-                .filter(|tasks| is_only_reason || !tasks.is_empty()),
+                .filter(|tasks| has_no_other_wait || !tasks.is_empty()),
             sleep_ms: within("sleep_ms", self.sleep_ms, DELAY_MS)?,
             events,
             steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
@@ -352,20 +361,19 @@ impl Release {
             })
         };
 
-        Ok((
-            self.attempt,
-            read_wait(
-                wait,
-                self.questions,
-                self.expires_ms,
-                self.checkpoint,
-                limits,
-            )?,
-        ))
+        let action = read_wait(
+            wait,
+            self.questions,
+            self.expires_ms,
+            self.checkpoint,
+            limits,
+        )?;
+        Ok((self.attempt, action))
     }
 }
 
-/// Adds what renewals and releases have in common. If the wait then adds nothing to its action, that is returned.
+/// Validates the fields that renewals and releases share, and adds them to `wait`. Returns the
+/// plain action if `wait` has nothing else in it.
 fn read_wait(
     mut wait: Wait,
     questions: Option<Vec<Question>>,
@@ -378,11 +386,13 @@ fn read_wait(
     wait.expires_ms =
         within("expires_ms", expires_ms, 1..=*DELAY_MS.end())?.unwrap_or(wait.expires_ms);
     wait.checkpoint = checkpoint
-        .map(|sent| NewCheckpoint::read(sent, limits))
+        .map(|state| NewCheckpoint::read(state, limits))
         .transpose()?;
-    Ok(if wait == Wait::new(wait.act.clone()) {
-        wait.act
+
+    let is_plain_action = wait == Wait::new(wait.act.clone());
+    if is_plain_action {
+        Ok(wait.act)
     } else {
-        Act::Wait(Box::new(wait))
-    })
+        Ok(Act::Wait(Box::new(wait)))
+    }
 }

@@ -1,5 +1,13 @@
-//! The allowances and wait lanes within one batch. The store locks and reads what is
-//! [`Admission::take_wanted`], and writes the [`RuleChanges`] with the jobs.
+//! Decides which queued jobs the owners' rules allow to run, within one batch (a transaction over
+//! many queued jobs).
+//!
+//! Each limit of a rule has a counter. A job that would exceed a limit moves to a *wait lane*, a
+//! separate queue for the jobs that need the same counters. When the counter has capacity again,
+//! jobs are *admitted*: they return to their normal queue. A rule can also have a task ask the
+//! owner a *question* when its budget is spent, namely whether to raise the budget.
+//!
+//! This module does no I/O. The store locks and reads the counters that [`Admission::take_wanted`]
+//! returns, and writes the [`RuleChanges`] together with the jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -17,18 +25,19 @@ use crate::tasks::record::amounts::ONE;
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::terms::Lane;
 
-/// An allowance with room and waiting jobs is looked at again so soon, since an admitted job may
-/// never be claimed.
+/// How soon a counter with capacity and waiting jobs is checked again. The check is needed because
+/// an admitted job may never be claimed.
 const RECHECK_MS: i64 = 1_000;
-/// The end of a claim makes room at once. This is for a claim whose task was damaged.
+/// How soon an exhausted concurrency limit is checked again. The end of a claim normally frees
+/// capacity at once, so this check matters only if a claimed task was damaged.
 const FULL_RECHECK_MS: i64 = 60_000;
-/// A wait lane admits no more jobs while its last one waits for a worker, but for no longer than
-/// this.
+/// A wait lane admits no more jobs while its last admitted job still waits for a worker. This is
+/// the maximum length of that pause.
 const ADMITTED_MS_MAX: i64 = 5_000;
-/// Jobs that a batch reads from wait lanes.
+/// The maximum number of jobs that one batch reads from wait lanes.
 const ROWS_MAX: usize = 512;
 
-/// An allowance as the store has it.
+/// A limit counter as the store has read it.
 pub struct StoredAllowance {
     pub is_locked: bool,
     pub claims: u32,
@@ -36,21 +45,23 @@ pub struct StoredAllowance {
     pub row: Option<AllowanceRow>,
 }
 
-/// What a batch has changed.
+/// The changes that a batch has made to limit counters and wait lanes.
 #[derive(Default)]
 pub struct RuleChanges {
+    /// The newly claimed tasks, each with the counters that count its claim.
     pub new_claims: BTreeMap<TaskId, Vec<AllowanceId>>,
     pub ended_claims: Vec<TaskId>,
-    /// `None` deletes the row.
+    /// The new row of each changed counter. `None` deletes the row.
     pub allowances: Vec<(AllowanceId, Option<AllowanceRow>)>,
-    /// Wait lanes that have got a job. One that has a row keeps its `served_at`.
+    /// The wait lanes that have received a job. If such a lane already has a row, the row keeps its
+    /// `served_at`.
     pub filled_lanes: BTreeMap<Lane, WaitLane>,
-    /// Wait lanes that were read. One without jobs loses its row.
+    /// The wait lanes from which jobs were read. If such a lane is now empty, its row is deleted.
     pub served_lanes: BTreeMap<Lane, WaitLane>,
 }
 
 impl RuleChanges {
-    /// When a batch next has to look at one of these allowances.
+    /// Returns the earliest time at which one of the changed counters must be checked again.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         self.allowances
@@ -60,6 +71,7 @@ impl RuleChanges {
     }
 }
 
+/// A limit counter that this batch has read, with the batch's changes.
 struct Allowance {
     is_locked: bool,
     stored: Option<AllowanceRow>,
@@ -67,33 +79,36 @@ struct Allowance {
     state: AllowanceState,
     claims: u32,
     has_wait_lanes: bool,
-    /// Jobs that this batch has admitted, and that no worker has yet.
+    /// The number of jobs that this batch has admitted, and that no worker has claimed yet.
     admitted: u32,
-    /// Whether the next batch could admit more, if there is room.
+    /// Whether the next batch could admit more jobs, if the counter has capacity.
     has_more: bool,
 }
 
 pub struct Admission<'a> {
     rules: &'a Rulebook,
     now: Timestamp,
+    /// A cache of the limits that apply to each task.
     needs: HashMap<TaskId, Arc<[Need<'a>]>>,
     wanted: Wanted,
-    /// The rows that count the claims of the jobs that were wanted.
+    /// The stored rows that say which counters count the claim of which task.
     stored_claims: HashSet<(AllowanceId, TaskId)>,
     allowances: BTreeMap<AllowanceId, Allowance>,
+    /// The tasks whose first start this batch has counted.
     started: HashSet<TaskId>,
-    /// Wait lanes that are known to have jobs, and the allowance that each waits for.
+    /// The wait lanes that are known to contain jobs, each with the counter that it waits for.
     busy_lanes: HashMap<Lane, AllowanceId>,
     rows_left: usize,
     changes: RuleChanges,
 }
 
+/// Returns whether the job was claimed before this batch began.
 fn had_claim(job: &Job) -> bool {
     matches!(&job.placement, Placement::Stored(entry) if entry.work.held().is_some())
 }
 
-fn is_for_running(need: &&Need<'_>) -> bool {
-    matches!(need.bound, Bound::Running(_))
+fn is_for_running(applied_limit: &&Need<'_>) -> bool {
+    matches!(applied_limit.bound, Bound::Running(_))
 }
 
 impl<'a> Admission<'a> {
@@ -118,103 +133,121 @@ impl<'a> Admission<'a> {
         self.rules
     }
 
-    /// All that a job counts against; `None` if its owner has no rules.
+    /// Returns all limits that apply to a job, or `None` if its owner has no rules.
     fn all_needs(&mut self, job: &Job) -> Option<Arc<[Need<'a>]>> {
-        if let Some(known) = self.needs.get(&job.id) {
-            return Some(known.clone());
+        if let Some(cached) = self.needs.get(&job.id) {
+            return Some(cached.clone());
         }
-        let needs = self.rules.needs(job.task()?, self.now)?;
-        Some(self.needs.entry(job.id).or_insert(needs.into()).clone())
+        let applied_limits = self.rules.needs(job.task()?, self.now)?;
+        Some(
+            self.needs
+                .entry(job.id)
+                .or_insert(applied_limits.into())
+                .clone(),
+        )
     }
 
-    /// What a job needs for its next claim. Only the first is a start, and a budget that fails
-    /// holds nothing.
+    /// Returns the limits that can delay the job's next claim. A limit on task starts applies only
+    /// to the first attempt. A budget that fails its tasks never delays them.
     fn next_needs(&mut self, job: &Job) -> Vec<Need<'a>> {
-        let Some(all) = self.all_needs(job) else {
+        let Some(all_limits) = self.all_needs(job) else {
             return Vec::new();
         };
-        let holds = |need: &&Need<'_>| match need.bound {
+        let can_delay = |applied_limit: &&Need<'_>| match applied_limit.bound {
             Bound::Running(_) => true,
             Bound::Starts(_) => job.work.attempt == 0,
             Bound::Use(cap) => !cap.fails,
         };
-        all.iter().filter(holds).copied().collect()
+        all_limits.iter().filter(can_delay).copied().collect()
     }
 
-    /// Whether any of a job's rules is a budget, and not only a rate.
+    /// Returns whether any rule gives the job a budget, as opposed to only a rate limit.
     pub fn has_rule_budget(&mut self, job: &Job) -> bool {
-        let is_budget =
-            |need: &Need<'_>| matches!(need.bound, Bound::Use(cap) if cap.spent_at == cap.max);
+        let is_budget = |applied_limit: &Need<'_>| matches!(applied_limit.bound, Bound::Use(cap) if cap.spent_at == cap.max);
         self.all_needs(job)
-            .is_some_and(|needs| needs.iter().any(is_budget))
+            .is_some_and(|applied_limits| applied_limits.iter().any(is_budget))
     }
 
-    /// Whether this batch has read all allowances of a job's meters, and none of them is spent.
+    /// Returns whether this batch has read all of the job's usage counters, and none of them is
+    /// exhausted.
     pub fn has_room_in_meters(&mut self, job: &Job) -> bool {
-        let Some(needs) = self.all_needs(job) else {
+        let Some(applied_limits) = self.all_needs(job) else {
             return true;
         };
 
-        needs.iter().all(|need| match need.bound {
-            Bound::Use(cap) => {
-                cap.spent_at > 0
-                    && self
-                        .allowances
-                        .get(&need.allowance)
-                        .is_some_and(|known| !known.state.is_spent(self.now))
-            }
-            _ => true,
-        })
+        applied_limits
+            .iter()
+            .all(|applied_limit| match applied_limit.bound {
+                Bound::Use(cap) => {
+                    cap.spent_at > 0
+                        && self
+                            .allowances
+                            .get(&applied_limit.allowance)
+                            .is_some_and(|counter| !counter.state.is_spent(self.now))
+                }
+                _ => true,
+            })
     }
 
-    // Loading
+    // Loading counters
 
-    /// Asks for the allowances that decide about a job's next claim, or that count its last.
+    /// Requests the counters that decide whether a job may be claimed, or that count its current
+    /// claim.
     pub fn want(&mut self, job: &Job, purpose: Purpose) {
-        // A budget that fails decides nothing here, but a claim that says it has room saves the
-        // worker a request.
-        for need in self
-            .all_needs(job)
-            .filter(|_| !had_claim(job))
-            .iter()
-            .flat_map(|needs| needs.iter())
+        // A budget that fails its tasks does not affect the claim. Its counter is still read, so
+        // that the claim can tell the worker that the budget has capacity, which saves the worker a
+        // request.
+        if let Some(applied_limits) = self.all_needs(job)
+            && !had_claim(job)
         {
-            if need.bound.fails() && !self.allowances.contains_key(&need.allowance) {
-                self.wanted.add(WantedAllowance::new(
-                    need.allowance,
-                    need.owner,
-                    Some(need.bound),
-                    Purpose::Choose,
-                ));
+            for applied_limit in applied_limits.iter() {
+                if applied_limit.bound.fails()
+                    && !self.allowances.contains_key(&applied_limit.allowance)
+                {
+                    self.wanted.add(WantedAllowance::new(
+                        applied_limit.allowance,
+                        applied_limit.owner,
+                        Some(applied_limit.bound),
+                        Purpose::Choose,
+                    ));
+                }
             }
         }
 
-        for need in self.next_needs(job) {
-            if is_for_running(&&need) && had_claim(job) {
+        for applied_limit in self.next_needs(job) {
+            if is_for_running(&&applied_limit) && had_claim(job) {
                 self.wanted.claims.insert(job.id);
             }
 
-            let wanted =
-                WantedAllowance::new(need.allowance, need.owner, Some(need.bound), purpose);
-            match self.allowances.get_mut(&need.allowance) {
-                Some(known) if known.is_locked || !wanted.needs_lock => {
-                    known.state.bound = wanted.bound
+            let request = WantedAllowance::new(
+                applied_limit.allowance,
+                applied_limit.owner,
+                Some(applied_limit.bound),
+                purpose,
+            );
+            match self.allowances.get_mut(&applied_limit.allowance) {
+                Some(counter) if counter.is_locked || !request.needs_lock => {
+                    counter.state.bound = request.bound
                 }
-                _ => self.wanted.add(wanted),
+                _ => self.wanted.add(request),
             }
         }
     }
 
-    /// Asks for allowances that are due.
-    pub fn want_due(&mut self, due: Vec<(AllowanceId, UserId)>) {
-        for (id, owner) in due {
+    /// Requests the counters whose time for a check has come.
+    pub fn want_due(&mut self, due_counters: Vec<(AllowanceId, UserId)>) {
+        for (counter_id, owner) in due_counters {
             if !self
                 .allowances
-                .get(&id)
-                .is_some_and(|known| known.is_locked)
+                .get(&counter_id)
+                .is_some_and(|counter| counter.is_locked)
             {
-                self.wanted
-                    .add(WantedAllowance::new(id, owner, None, Purpose::Choose));
+                self.wanted.add(WantedAllowance::new(
+                    counter_id,
+                    owner,
+                    None,
+                    Purpose::Choose,
+                ));
             }
         }
     }
@@ -233,16 +266,17 @@ impl<'a> Admission<'a> {
         !self.allowances.is_empty()
     }
 
-    /// Whether all allowances that decide about a job's next claim were read.
+    /// Returns whether all counters that decide about the job's next claim have been read.
     pub fn can_decide(&mut self, job: &Job) -> bool {
         self.next_needs(job)
             .iter()
-            .all(|need| self.allowances.contains_key(&need.allowance))
+            .all(|applied_limit| self.allowances.contains_key(&applied_limit.allowance))
     }
 
-    /// Takes an allowance that was read. Returns whether it holds jobs back. If so, it counts only
-    /// under its lock, and is otherwise wanted again.
-    pub fn add(&mut self, wanted: WantedAllowance, stored: StoredAllowance) -> bool {
+    /// Adds a counter that the store has read, and returns whether the counter is blocking jobs. A
+    /// blocking counter may be used only under its lock. If it was read without the lock, it is
+    /// requested again.
+    pub fn add(&mut self, request: WantedAllowance, stored: StoredAllowance) -> bool {
         let StoredAllowance {
             is_locked,
             claims,
@@ -254,24 +288,25 @@ impl<'a> Admission<'a> {
             .map(|row| row.state.clone())
             .unwrap_or_default();
 
-        let earlier = self.allowances.remove(&wanted.id);
-        state.bound = wanted
+        let previous = self.allowances.remove(&request.id);
+        state.bound = request
             .bound
-            .or(earlier.and_then(|earlier| earlier.state.bound))
+            .or(previous.and_then(|previous| previous.state.bound))
             .or(state.bound);
-        let holds_jobs = has_wait_lanes || state.is_spent(self.now);
-        if holds_jobs && !is_locked && wanted.bound.is_some_and(Bound::fails) {
+
+        let blocks_jobs = has_wait_lanes || state.is_spent(self.now);
+        if blocks_jobs && !is_locked && request.bound.is_some_and(Bound::fails) {
             return false;
         }
 
-        if holds_jobs && !is_locked {
+        if blocks_jobs && !is_locked {
             self.wanted.add(WantedAllowance {
                 needs_lock: true,
-                ..wanted
+                ..request
             });
         } else {
-            let owner = wanted.owner;
-            let allowance = Allowance {
+            let owner = request.owner;
+            let loaded_counter = Allowance {
                 is_locked,
                 stored: row,
                 owner,
@@ -281,100 +316,120 @@ impl<'a> Admission<'a> {
                 admitted: 0,
                 has_more: false,
             };
-            self.allowances.insert(wanted.id, allowance);
+            self.allowances.insert(request.id, loaded_counter);
         }
 
-        holds_jobs
+        blocks_jobs
     }
 
     pub fn add_claims(&mut self, claims: Vec<(AllowanceId, TaskId)>) {
         self.stored_claims.extend(claims);
     }
 
-    // Claims
+    // Counting claims
 
-    /// An allowance that was not read has no room, so that a mistake holds a task and exceeds no
-    /// rule.
-    fn room(&self, id: AllowanceId) -> u32 {
-        let room = |known: &Allowance| {
-            known
+    /// Returns how many more jobs a counter allows. A counter that was not read has no capacity, so
+    /// a bug would delay a task instead of exceeding a rule.
+    fn room(&self, counter_id: AllowanceId) -> u32 {
+        let remaining = |counter: &Allowance| {
+            counter
                 .state
-                .room(known.claims, self.now)
-                .saturating_sub(known.admitted)
+                .room(counter.claims, self.now)
+                .saturating_sub(counter.admitted)
         };
-        self.allowances.get(&id).map_or(0, room)
+        self.allowances.get(&counter_id).map_or(0, remaining)
     }
 
-    /// Whether the allowances count a claim on the job.
+    /// Returns whether the counters currently include a claim on this job.
     #[must_use]
     pub fn has_claim(&self, job: &Job) -> bool {
         had_claim(job) || self.changes.new_claims.contains_key(&job.id)
     }
 
-    /// The first of a job's allowances that has no room for its next claim.
+    /// Returns the first of the job's limits that has no capacity for the job's next claim.
     pub fn full_for(&mut self, job: &Job) -> Option<Need<'a>> {
-        let needs = self.next_needs(job);
-        needs
-            .into_iter()
-            .find(|need| self.room(need.allowance) == 0 && !self.has_yet_to_ask(job, need))
-    }
-
-    /// Whether a job was chosen to ask for an allowance, and lost its node and its worker before it
-    /// did.
-    fn has_yet_to_ask(&self, job: &Job, need: &Need<'_>) -> bool {
-        let asked = self
-            .allowances
-            .get(&need.allowance)
-            .and_then(|known| known.state.asked(self.now));
-        asked.is_some_and(|asked| {
-            asked.task == job.id && !job.work.waits.has_asked(&asked.question().id)
+        let applied_limits = self.next_needs(job);
+        applied_limits.into_iter().find(|applied_limit| {
+            self.room(applied_limit.allowance) == 0 && !self.has_yet_to_ask(job, applied_limit)
         })
     }
 
-    /// Tells a job's allowances if its question has got a yes, or has ended with the job.
+    /// Returns whether this job was chosen to ask the owner for a higher budget, but lost its
+    /// worker and its node before it could ask. The job must run again in order to ask.
+    fn has_yet_to_ask(&self, job: &Job, applied_limit: &Need<'_>) -> bool {
+        let question = self
+            .allowances
+            .get(&applied_limit.allowance)
+            .and_then(|counter| counter.state.asked(self.now));
+        question.is_some_and(|question| {
+            question.task == job.id && !job.work.waits.has_asked(&question.question().id)
+        })
+    }
+
+    /// Updates the job's counters if its request for a higher budget has been approved, or has
+    /// ended without approval.
     pub fn close_question(&mut self, job: &Job) {
-        let (question, is_yes) = match &job.work.waits.budget.rule_question {
+        let (question_id, is_approved) = match &job.work.waits.budget.rule_question {
             Some(RuleQuestion::Granted(id)) => (id, true),
             Some(RuleQuestion::Open(id, _)) if job.work.waits.open.is_empty() => (id, false),
             _ => return,
         };
-        for need in self.next_needs(job) {
-            let known = self.allowances.entry(need.allowance);
-            known.and_modify(|known| known.state.close_question(question, is_yes, self.now));
+
+        for applied_limit in self.next_needs(job) {
+            let counter = self.allowances.entry(applied_limit.allowance);
+            counter.and_modify(|counter| {
+                counter
+                    .state
+                    .close_question(question_id, is_approved, self.now)
+            });
         }
     }
 
-    /// Whether a job has an open question whose rule was changed.
+    /// Returns whether the job has an open request for a higher budget that no counter is waiting
+    /// for any more, because the rule has changed.
     pub fn asks_needlessly(&mut self, job: &Job) -> bool {
-        let Some(RuleQuestion::Open(id, until)) = &job.work.waits.budget.rule_question else {
+        let Some(RuleQuestion::Open(question_id, expires_at)) =
+            &job.work.waits.budget.rule_question
+        else {
             return false;
         };
-        let needs = self.next_needs(job);
-        let may_await = |need: &Need<'_>| {
+
+        let applied_limits = self.next_needs(job);
+        let may_await_answer = |applied_limit: &Need<'_>| {
             self.allowances
-                .get(&need.allowance)
-                .is_none_or(|known| known.state.awaits(id, self.now))
+                .get(&applied_limit.allowance)
+                .is_none_or(|counter| counter.state.awaits(question_id, self.now))
         };
-        *until > self.now && !needs.iter().any(may_await)
+        *expires_at > self.now && !applied_limits.iter().any(may_await_answer)
     }
 
-    /// Like [`Self::full_for`]. A new job also waits behind those that need the same.
+    /// Works like [`Self::full_for`], but a new job must also wait if older jobs with the same
+    /// limits are waiting.
     pub fn full_for_new(&mut self, job: &Job) -> Option<Need<'a>> {
         self.full_for(job).or_else(|| {
-            let needs = Some(self.next_needs(job)).filter(|_| !self.busy_lanes.is_empty())?;
-            let awaited = self.busy_lanes.get(&wait_lane(job.lane, needs.iter()))?;
-            needs.into_iter().find(|need| need.allowance == *awaited)
+            let applied_limits = self.next_needs(job);
+            if self.busy_lanes.is_empty() {
+                return None;
+            }
+
+            let counter_id = self
+                .busy_lanes
+                .get(&wait_lane(job.lane, applied_limits.iter()))?;
+            applied_limits
+                .into_iter()
+                .find(|applied_limit| applied_limit.allowance == *counter_id)
         })
     }
 
-    /// Counts a claim that has just begun, if one has.
+    /// Counts the job's claim if the claim has just begun, and counts a task start if it is the
+    /// job's first claim.
     pub fn count_claim(&mut self, job: &Job) {
-        let Some(needs) = self
-            .all_needs(job)
-            .filter(|needs| !needs.is_empty() && !job.is_direct())
-        else {
+        let Some(applied_limits) = self.all_needs(job) else {
             return;
         };
+        if applied_limits.is_empty() || job.is_direct() {
+            return;
+        }
 
         let had_started =
             matches!(&job.placement, Placement::Stored(entry) if entry.work.attempt > 0);
@@ -382,43 +437,55 @@ impl<'a> Admission<'a> {
             .effects
             .iter()
             .any(|effect| matches!(effect, Effect::Claimed(_)));
-        let is_start = was_claimed && !had_started && self.started.insert(job.id);
+        let is_first_start = was_claimed && !had_started && self.started.insert(job.id);
         let is_new_claim = job.work.held().is_some() && !self.has_claim(job);
 
-        for need in needs.iter() {
-            let Some(known) = self.allowances.get_mut(&need.allowance) else {
+        for applied_limit in applied_limits.iter() {
+            let Some(counter) = self.allowances.get_mut(&applied_limit.allowance) else {
                 continue;
             };
-            match need.bound {
-                Bound::Running(_) if is_new_claim => known.claims += 1,
-                Bound::Starts(cap) if is_start => {
-                    known.state.window.add(ONE, self.now, cap.period, self.now)
-                }
+            match applied_limit.bound {
+                Bound::Running(_) if is_new_claim => counter.claims += 1,
+                Bound::Starts(cap) if is_first_start => counter
+                    .state
+                    .window
+                    .add(ONE, self.now, cap.period, self.now),
                 _ => {}
             }
         }
 
         if is_new_claim {
-            let counted = needs
+            let counter_ids = applied_limits
                 .iter()
                 .filter(is_for_running)
-                .map(|need| need.allowance);
-            self.changes.new_claims.insert(job.id, counted.collect());
+                .map(|applied_limit| applied_limit.allowance);
+            self.changes
+                .new_claims
+                .insert(job.id, counter_ids.collect());
         }
     }
 
-    /// Whether a job has lost a claim that the store may count. A damaged job, which is cancelled,
-    /// knows neither whether it had one nor which rules it matched.
+    /// Returns whether the job has lost a claim that the store may have counted. This includes
+    /// every job that has just been cancelled, because a damaged job is cancelled too, and its
+    /// claim and rules are unknown.
     pub fn has_lost_claim(&mut self, job: &Job) -> bool {
-        let Some(needs) = self.all_needs(job).filter(|_| job.work.held().is_none()) else {
+        let Some(applied_limits) = self.all_needs(job) else {
             return false;
         };
-        self.has_claim(job) && needs.iter().any(|need| is_for_running(&need))
-            || job.has_just_ended() && job.work.status() == TaskStatus::Cancelled
+        if job.work.held().is_some() {
+            return false;
+        }
+
+        let had_counted_claim = self.has_claim(job)
+            && applied_limits
+                .iter()
+                .any(|applied_limit| is_for_running(&applied_limit));
+        let was_just_cancelled = job.has_just_ended() && job.work.status() == TaskStatus::Cancelled;
+        had_counted_claim || was_just_cancelled
     }
 
-    /// Whether a job has just ended in a way that may have left one of its requests waiting in
-    /// `acquire`.
+    /// Returns whether the job has just failed or been cancelled while its worker may have been
+    /// waiting to acquire an amount, such as tokens.
     pub fn may_leave_tickets(&mut self, job: &Job) -> bool {
         let was_stopped = job.has_just_ended()
             && job.work.status() != TaskStatus::Completed
@@ -427,51 +494,59 @@ impl<'a> Admission<'a> {
             && self
                 .next_needs(job)
                 .iter()
-                .any(|need| matches!(need.bound, Bound::Use(_)))
+                .any(|applied_limit| matches!(applied_limit.bound, Bound::Use(_)))
     }
 
+    /// Removes the job's pending requests to acquire amounts, so that they do not delay other
+    /// tasks.
     pub fn release_tickets(&mut self, job: &Job) {
-        for need in self.next_needs(job) {
-            self.allowances
-                .entry(need.allowance)
-                .and_modify(|Allowance { state, .. }| {
-                    state
-                        .line
-                        .release_tickets(&mut state.ticket_owners, job.id, self.now)
-                });
+        for applied_limit in self.next_needs(job) {
+            if let Some(Allowance { state, .. }) = self.allowances.get_mut(&applied_limit.allowance)
+            {
+                state
+                    .line
+                    .release_tickets(&mut state.ticket_owners, job.id, self.now);
+            }
         }
     }
 
+    /// Subtracts the job's ended claim from the counters that included it.
     pub fn count_lost_claim(&mut self, job: &Job) {
-        let counted = self.changes.new_claims.remove(&job.id).unwrap_or_else(|| {
+        let counter_ids = self.changes.new_claims.remove(&job.id).unwrap_or_else(|| {
             self.changes.ended_claims.push(job.id);
-            let needed = self.next_needs(job).into_iter().map(|need| need.allowance);
-            needed
-                .filter(|id| self.stored_claims.contains(&(*id, job.id)))
+            let applicable_ids = self
+                .next_needs(job)
+                .into_iter()
+                .map(|applied_limit| applied_limit.allowance);
+            applicable_ids
+                .filter(|counter_id| self.stored_claims.contains(&(*counter_id, job.id)))
                 .collect()
         });
 
-        for id in counted {
+        for counter_id in counter_ids {
             self.allowances
-                .entry(id)
-                .and_modify(|known| known.claims = known.claims.saturating_sub(1));
+                .entry(counter_id)
+                .and_modify(|counter| counter.claims = counter.claims.saturating_sub(1));
         }
     }
 
     // Wait lanes
 
-    /// The signal that moves a job to its wait lane, because of this allowance.
-    pub fn limit(&mut self, job: &Job, full: Need<'a>) -> Signal {
-        let needs = self.next_needs(job);
-        let lane = wait_lane(job.lane, needs.iter());
-        let party = party_of_wait_lane(&needs);
+    /// Registers the job's wait lane for an exhausted limit, and returns the signal that moves the
+    /// job there.
+    pub fn limit(&mut self, job: &Job, exhausted_limit: Need<'a>) -> Signal {
+        let applied_limits = self.next_needs(job);
+        let lane = wait_lane(job.lane, applied_limits.iter());
+        let party = party_of_wait_lane(&applied_limits);
         let Need {
-            allowance, owner, ..
-        } = full;
+            allowance: counter_id,
+            owner,
+            ..
+        } = exhausted_limit;
         let row = WaitLane {
             lane,
             owner,
-            allowance,
+            allowance: counter_id,
             party,
             position: 0,
             served_at: self.now,
@@ -482,11 +557,11 @@ impl<'a> Admission<'a> {
         self.changes
             .served_lanes
             .entry(lane)
-            .and_modify(|served| served.wait_for(allowance));
+            .and_modify(|served| served.wait_for(counter_id));
         self.wait_for(row);
         Signal::Limit {
             lane,
-            rule: full.name.to_owned(),
+            rule: exhausted_limit.name.to_owned(),
         }
     }
 
@@ -494,134 +569,153 @@ impl<'a> Admission<'a> {
         self.busy_lanes.insert(row.lane, row.allowance);
         self.allowances
             .entry(row.allowance)
-            .and_modify(|known| known.has_wait_lanes = true);
+            .and_modify(|counter| counter.has_wait_lanes = true);
     }
 
-    /// The allowances that have room for jobs which wait.
+    /// Returns the counters that have both waiting jobs and capacity.
     #[must_use]
     pub fn with_room(&self) -> Vec<AllowanceId> {
-        let waiting = self
+        let with_waiting_jobs = self
             .allowances
             .iter()
-            .filter(|(_, known)| known.has_wait_lanes);
-        waiting
+            .filter(|(_, counter)| counter.has_wait_lanes);
+        with_waiting_jobs
             .map(|(id, _)| *id)
             .filter(|id| self.room(*id) > 0)
             .collect()
     }
 
-    /// Chooses among the first wait lanes of an allowance, and says how many jobs to read from
-    /// each.
-    pub fn choose(&mut self, id: AllowanceId, mut lanes: Vec<WaitLane>) -> Vec<(WaitLane, usize)> {
+    /// Chooses which of a counter's first wait lanes to serve, and how many jobs to read from each.
+    pub fn choose(
+        &mut self,
+        counter_id: AllowanceId,
+        mut lanes: Vec<WaitLane>,
+    ) -> Vec<(WaitLane, usize)> {
         self.busy_lanes
-            .extend(lanes.iter().map(|row| (row.lane, id)));
+            .extend(lanes.iter().map(|row| (row.lane, counter_id)));
         lanes.retain(|row| {
             row.admitted.is_none() || self.now.ms_since(row.served_at) > ADMITTED_MS_MAX
         });
-        let rows = (self.room(id) as usize).min(self.rows_left);
-        let chosen = share_out(&lanes, rows);
+
+        let row_budget = (self.room(counter_id) as usize).min(self.rows_left);
+        let chosen = share_out(&lanes, row_budget);
+
         self.allowances
-            .entry(id)
-            .and_modify(|known| known.has_more = chosen.len() < lanes.len());
-        self.rows_left -= chosen.iter().map(|(_, share)| share).sum::<usize>();
+            .entry(counter_id)
+            .and_modify(|counter| counter.has_more = chosen.len() < lanes.len());
+        self.rows_left -= chosen.iter().map(|(_, row_count)| row_count).sum::<usize>();
         chosen
     }
 
-    /// Leaves a wait lane that was chosen to the next batch.
+    /// Leaves a chosen wait lane for the next batch.
     pub fn postpone(&mut self, row: &WaitLane) {
         self.allowances
             .entry(row.allowance)
-            .and_modify(|known| known.has_more = true);
+            .and_modify(|counter| counter.has_more = true);
     }
 
-    /// Decides about the first jobs of a wait lane, of which `limit` were asked for. Returns a
-    /// signal for each that leaves.
-    pub fn serve(&mut self, mut row: WaitLane, limit: usize, jobs: &[Job]) -> Vec<Signal> {
-        let served = row.allowance;
+    /// Admits the first jobs of a wait lane as far as the rules allow. The store was asked for
+    /// `row_limit` jobs. Returns one signal for each job that leaves the wait lane.
+    pub fn serve(&mut self, mut row: WaitLane, row_limit: usize, jobs: &[Job]) -> Vec<Signal> {
+        let served_counter_id = row.allowance;
         let mut signals = Vec::new();
         self.busy_lanes.remove(&row.lane);
         row.served_at = self.now;
         row.admitted = None;
 
         for job in jobs {
-            let needs = self.next_needs(job);
+            let applied_limits = self.next_needs(job);
             let signal = match self.full_for(job) {
                 None => {
-                    row.admitted = Some(job.id).filter(|_| !needs.is_empty());
-                    for need in needs {
+                    row.admitted = if applied_limits.is_empty() {
+                        None
+                    } else {
+                        Some(job.id)
+                    };
+                    for applied_limit in applied_limits {
                         self.allowances
-                            .entry(need.allowance)
-                            .and_modify(|known| known.admitted += 1);
+                            .entry(applied_limit.allowance)
+                            .and_modify(|counter| counter.admitted += 1);
                     }
                     Signal::Admit
                 }
-                Some(full) if wait_lane(job.lane, needs.iter()) == row.lane => {
-                    row.wait_for(full.allowance);
+                Some(exhausted_limit) if wait_lane(job.lane, applied_limits.iter()) == row.lane => {
+                    row.wait_for(exhausted_limit.allowance);
                     break;
                 }
-                Some(full) => self.limit(job, full),
+                // The rules have changed since the job began to wait, so the job belongs in another
+                // wait lane.
+                Some(exhausted_limit) => self.limit(job, exhausted_limit),
             };
             signals.push(signal);
         }
 
-        if signals.len() < jobs.len() || jobs.len() == limit {
+        let may_have_more_jobs = signals.len() < jobs.len() || jobs.len() == row_limit;
+        if may_have_more_jobs {
             self.wait_for(row);
         }
 
         self.allowances
-            .entry(served)
-            .and_modify(|known| known.has_more = true);
+            .entry(served_counter_id)
+            .and_modify(|counter| counter.has_more = true);
         self.changes.served_lanes.insert(row.lane, row);
         signals
     }
 
-    fn due_at(&self, id: AllowanceId, known: &Allowance) -> Option<Timestamp> {
-        // An earlier time stays, so that most batches leave the row as it is.
-        let kept = known
+    /// Returns when a counter must be checked next, or `None` if no check is needed.
+    fn due_at(&self, counter_id: AllowanceId, counter: &Allowance) -> Option<Timestamp> {
+        // An earlier stored time is retained, so that most batches do not have to rewrite the row.
+        let stored_due_at = counter
             .stored
             .as_ref()
             .and_then(|row| row.due_at)
-            .filter(|kept| *kept > self.now);
+            .filter(|stored_due_at| *stored_due_at > self.now);
 
-        let room = self.room(id);
-        let at = match known.state.bound {
-            _ if !known.has_wait_lanes && known.claims > 0 => self.now.plus_ms(KEPT_IDLE_MS),
-            _ if !known.has_wait_lanes => known.state.ends_at(self.now).or(kept)?,
-            _ if room > 0 && known.has_more => return Some(self.now),
-            _ if room > 0 || known.admitted > 0 => self.now.plus_ms(RECHECK_MS),
+        let capacity = self.room(counter_id);
+        let due_at = match counter.state.bound {
+            _ if !counter.has_wait_lanes && counter.claims > 0 => self.now.plus_ms(KEPT_IDLE_MS),
+            _ if !counter.has_wait_lanes => counter.state.ends_at(self.now).or(stored_due_at)?,
+            _ if capacity > 0 && counter.has_more => return Some(self.now),
+            _ if capacity > 0 || counter.admitted > 0 => self.now.plus_ms(RECHECK_MS),
             Some(Bound::Running(max)) if max > 0 => self.now.plus_ms(FULL_RECHECK_MS),
-            _ => known.state.opens_at(self.now)?,
+            _ => counter.state.opens_at(self.now)?,
         };
-        Some(kept.map_or(at, |kept| kept.min(at)))
+        Some(stored_due_at.map_or(due_at, |stored_due_at| stored_due_at.min(due_at)))
     }
 
     #[must_use]
     pub fn finish(mut self) -> RuleChanges {
         let mut rows = Vec::new();
-        for (id, known) in self.allowances.iter().filter(|(_, known)| known.is_locked) {
-            let due_at = self.due_at(*id, known);
-            // An outdated question would count again if the rule were changed back.
+        for (id, counter) in self
+            .allowances
+            .iter()
+            .filter(|(_, counter)| counter.is_locked)
+        {
+            let due_at = self.due_at(*id, counter);
+            // An outdated question is dropped, because it would become valid again if the rule were
+            // changed back.
             let state = AllowanceState {
-                asked: known.state.asked(self.now),
-                ..known.state.clone()
+                asked: counter.state.asked(self.now),
+                ..counter.state.clone()
             };
 
             let row = AllowanceRow {
-                owner: known.owner,
+                owner: counter.owner,
                 state,
                 due_at,
-                claims: Some(known.claims),
+                claims: Some(counter.claims),
             };
-            let row = (known.has_wait_lanes || due_at.is_some()).then_some(row);
-            if row != known.stored {
+            let is_row_needed = counter.has_wait_lanes || due_at.is_some();
+            let row = is_row_needed.then_some(row);
+            if row != counter.stored {
                 rows.push((*id, row));
             }
         }
 
-        let served: BTreeSet<Lane> = self.changes.served_lanes.keys().copied().collect();
+        let served_lanes: BTreeSet<Lane> = self.changes.served_lanes.keys().copied().collect();
         self.changes
             .filled_lanes
-            .retain(|lane, _| !served.contains(lane));
+            .retain(|lane, _| !served_lanes.contains(lane));
         RuleChanges {
             allowances: rows,
             ..self.changes

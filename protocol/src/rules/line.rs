@@ -1,4 +1,9 @@
-//! The requests that wait in `acquire` for room in one allowance.
+//! The queue of `acquire` requests that wait for one limit of a rule. A worker sends such a request
+//! to reserve an amount, such as tokens, before using it. The worker repeats the request until it
+//! succeeds, and a *ticket* preserves the request's position between the tries.
+//!
+//! Under a `fair` rule, requests are grouped into *parties* by a tag value, such as the customer,
+//! and the parties are served round-robin.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,47 +12,49 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
-/// A request keeps its place for this long after it should have asked again.
+/// A request keeps its position for this long after the worker should have repeated it.
 const TICKET_GRACE_MS: i64 = 10_000;
 const TICKETS_MAX: usize = 1_000;
 
-/// Requests in the order in which they are served: each one's ticket, its amount, and until when it
-/// keeps its place.
+/// The waiting requests, in the order in which they are served. Each entry is stored as `(ticket
+/// number, amount, expiry in Unix milliseconds)`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line(Vec<(u32, i64, i64)>);
 
-/// For each ticket, short hashes of its task and its party. It is stored apart from [`Line`], whose
-/// form older nodes read.
+/// The owner of each ticket, stored as `(ticket number, hash of the task id, hash of the
+/// party)`. This is separate from [`Line`], because nodes of older releases must still be able to
+/// read that type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketOwners(Vec<(u32, u32, u32)>);
 
-/// A request that has to wait.
+/// Identifies a waiting request.
 #[derive(Clone, Copy)]
 pub struct Ticket {
     pub number: u32,
     pub task: TaskId,
-    /// Set under a `fair` rule. The parties then take turns.
+    /// Set only under a `fair` rule.
     pub party: Option<[u8; 16]>,
 }
 
-/// Both kinds of id end in random bytes.
+/// Shortens a task id or a party to 32 bits. Both end in random bytes, so truncation is a good
+/// hash.
 fn short(id: &[u8; 16]) -> u32 {
     u128::from_be_bytes(*id) as u32
 }
 
 impl Line {
-    /// Where a request is in line, or would be if it joined now.
+    /// Returns the index that a request has in the queue, or would get if it joined now.
     fn place_of(&self, owners: &TicketOwners, ticket: Ticket) -> usize {
-        let line = &self.0;
-        if let Some(place) = line
+        let entries = &self.0;
+        if let Some(index) = entries
             .iter()
             .position(|(number, ..)| *number == ticket.number)
         {
-            return place;
+            return index;
         }
 
-        let Some(own) = ticket.party.as_ref().map(short) else {
-            return line.len();
+        let Some(own_party) = ticket.party.as_ref().map(short) else {
+            return entries.len();
         };
 
         let party_by_ticket: HashMap<u32, u32> = owners
@@ -56,52 +63,58 @@ impl Line {
             .map(|(number, _, party)| (*number, *party))
             .collect();
         let parties = || {
-            line.iter()
+            entries
+                .iter()
                 .map(|(number, ..)| party_by_ticket.get(number).copied().unwrap_or(0))
         };
 
-        // The party's nth request goes before the first request that is another party's (n + 1)th.
-        let own_count = parties().filter(|party| *party == own).count();
+        // For round-robin order, a party's nth request goes before the first request that is
+        // another party's (n + 1)th.
+        let own_count = parties().filter(|party| *party == own_party).count();
         let mut counts: HashMap<u32, usize> = HashMap::new();
         let is_in_later_round = |party| {
             let count = counts.entry(party).or_default();
             *count += 1;
-            *count > own_count + 1 && counts.get(&own).copied().unwrap_or(0) == own_count
+            *count > own_count + 1 && counts.get(&own_party).copied().unwrap_or(0) == own_count
         };
-        parties().position(is_in_later_round).unwrap_or(line.len())
+        parties()
+            .position(is_in_later_round)
+            .unwrap_or(entries.len())
     }
 
-    /// The amounts that go before a request.
+    /// Returns the total amount of the unexpired requests that are ahead of this one.
     pub(super) fn ahead_of(&self, owners: &TicketOwners, ticket: Ticket, now: Timestamp) -> i64 {
-        let waiting = self.0[..self.place_of(owners, ticket)]
+        let entries_ahead = self.0[..self.place_of(owners, ticket)]
             .iter()
             .filter(|(.., until_ms)| *until_ms > now.unix_ms());
-        waiting.fold(0, |total, (_, amount, _)| total.saturating_add(*amount))
+        entries_ahead.fold(0, |total, (_, amount, _)| total.saturating_add(*amount))
     }
 
-    /// A request beyond [`TICKETS_MAX`] stays behind all that have a place.
+    /// Adds a request, or renews it if it is already queued. `retry_at` is when the worker will
+    /// repeat the request. The queue stores at most [`TICKETS_MAX`] requests, and any others are
+    /// treated as last.
     pub fn join(
         &mut self,
         owners: &mut TicketOwners,
         ticket: Ticket,
         amount: i64,
-        due: Timestamp,
+        retry_at: Timestamp,
         now: Timestamp,
     ) {
-        let entry = (ticket.number, amount, due.unix_ms() + TICKET_GRACE_MS);
-        if let Some(own) = self
+        let entry = (ticket.number, amount, retry_at.unix_ms() + TICKET_GRACE_MS);
+        if let Some(existing_entry) = self
             .0
             .iter_mut()
             .find(|(number, ..)| *number == ticket.number)
         {
-            *own = entry;
+            *existing_entry = entry;
             return;
         }
 
         self.leave(owners, ticket, now);
         if amount > 0 {
-            let place = self.place_of(owners, ticket);
-            self.0.insert(place, entry);
+            let index = self.place_of(owners, ticket);
+            self.0.insert(index, entry);
             self.0.truncate(TICKETS_MAX);
             owners.0.push((
                 ticket.number,
@@ -116,31 +129,37 @@ impl Line {
         self.keep_tickets(owners, |number| number != ticket.number, now);
     }
 
-    /// Frees the places of a task that has ended, so that others need not wait for amounts that
-    /// nobody will use.
-    pub fn release_tickets(&mut self, owners: &mut TicketOwners, task: TaskId, now: Timestamp) {
-        let own = owners
+    /// Removes the requests of a task that has ended, so that other requests do not wait for
+    /// amounts that nobody will use.
+    pub fn release_tickets(&mut self, owners: &mut TicketOwners, task_id: TaskId, now: Timestamp) {
+        let task_hash = short(task_id.as_bytes());
+        let task_entries = owners
             .0
             .iter()
-            .filter(|(_, other, _)| *other == short(task.as_bytes()));
-        let own: Vec<u32> = own.map(|(number, ..)| *number).collect();
-        if !own.is_empty() {
-            self.keep_tickets(owners, |number| !own.contains(&number), now);
+            .filter(|(_, owner_hash, _)| *owner_hash == task_hash);
+        let ticket_numbers: Vec<u32> = task_entries.map(|(number, ..)| *number).collect();
+        if !ticket_numbers.is_empty() {
+            self.keep_tickets(owners, |number| !ticket_numbers.contains(&number), now);
         }
     }
 
+    /// Removes the requests that have expired or for which `should_retain` returns false, along
+    /// with their owners.
     fn keep_tickets(
         &mut self,
         owners: &mut TicketOwners,
-        is_kept: impl Fn(u32) -> bool,
+        should_retain: impl Fn(u32) -> bool,
         now: Timestamp,
     ) {
         self.0
-            .retain(|(number, _, until_ms)| is_kept(*number) && *until_ms > now.unix_ms());
-        let waiting: HashSet<u32> = self.0.iter().map(|(number, ..)| *number).collect();
-        owners.0.retain(|(number, ..)| waiting.contains(number));
+            .retain(|(number, _, until_ms)| should_retain(*number) && *until_ms > now.unix_ms());
+        let remaining_tickets: HashSet<u32> = self.0.iter().map(|(number, ..)| *number).collect();
+        owners
+            .0
+            .retain(|(number, ..)| remaining_tickets.contains(number));
     }
 
+    /// Returns when the last request expires, or `None` if all have expired.
     pub(super) fn ends_at(&self, now: Timestamp) -> Option<Timestamp> {
         self.0
             .iter()

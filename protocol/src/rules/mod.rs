@@ -1,20 +1,25 @@
-//! Rules: an owner's limits on how many of their tasks run at once, and on what they use in a time.
+//! Rules are an owner's limits on how many of their tasks run at once, and on how much those tasks
+//! use in a period.
 //!
-//! A rule gives an *allowance* to each value of its `per` tag. A job may be claimed if all of its
-//! allowances have room. Otherwise it is *limited*: it leaves its lane for a *wait lane*, which it
-//! shares with the jobs that need the same allowances. So no scan meets it, and the first job of a
-//! wait lane shows what all of them wait for. The wait lane names one allowance that is full. A
-//! batch that finds room in that *admits* jobs back to their lane, and they are checked once more
-//! when a worker takes them. Nothing is reserved beyond a batch.
+//! Each limit of a rule has one *limit counter* for each value of the rule's `per` tag. A queued
+//! job may be claimed only if all of its counters have capacity. Otherwise, the job moves from its
+//! lane (its normal queue) to a *wait lane*, which it shares with the jobs that need the same
+//! counters. Workers therefore never have to skip blocked jobs, and only the first job of a wait
+//! lane has to be checked.
+//!
+//! Each wait lane refers to one exhausted counter. When a batch (a queue transaction) finds
+//! capacity in that counter, the batch *admits* jobs, which moves them back to their lane. No
+//! capacity is reserved beyond the end of the batch, so an admitted job is checked again when a
+//! worker claims it.
 //!
 //! # Layout
-//! * [`rule`]: one rule, as an owner writes it; [`rulebook`]: the rules of all owners, and what a
-//!   job needs of them
-//! * [`allowance`]: what is used of one limit; [`window`]: for how long that counts
-//! * [`line`]: the requests that wait in `acquire`; [`wait_lane`]: how wait lanes take turns
-//! * [`admission`]: the allowances and wait lanes within a batch; [`wanted`]: those that it has yet
-//!   to read
-//! * [`open`]: limits on open tasks, which reject submissions
+//! * [`rule`] defines one rule, and [`rulebook`] finds the limits that apply to a task.
+//! * [`limit_counter`] tracks the use of one limit, and [`window`] stores amounts over time.
+//! * [`acquire_queue`] orders the workers' requests that wait for an amount, such as tokens.
+//! * [`wait_lane`] orders the wait lanes of one counter.
+//! * [`admission`] updates counters and wait lanes within a batch, and [`counter_requests`] lists
+//!   the counters that the batch has yet to read.
+//! * [`open_tasks`] enforces the limits on open tasks, which reject submissions.
 
 pub mod admission;
 pub mod allowance;

@@ -1,4 +1,5 @@
-//! One rule, as its owner writes and reads it.
+//! Defines and validates a rule, which limits the concurrency or usage of an owner's tasks. Usage
+//! is measured by *meters*, which are named quantities such as `tokens`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -17,7 +18,7 @@ use crate::tasks::record::amounts::{Amounts, TASKS};
 use crate::tasks::record::tags::{self, Tags};
 
 const NAME_CHARS_MAX: usize = 200;
-/// A rule has fewer.
+/// A rule must have fewer meters than this.
 const METERS_MAX: usize = 32;
 const EVERY_MS: RangeInclusive<i64> = 100..=31 * DAY_MS;
 
@@ -112,21 +113,21 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
 }
 
 impl Rule {
-    /// Holds all tasks that it matches.
+    /// Returns a rule that pauses all tasks with these tags.
     #[must_use]
-    pub fn pause(wanted: Option<Tags>) -> Self {
+    pub fn pause(required_tags: Option<Tags>) -> Self {
         Self {
-            wanted,
+            wanted: required_tags,
             running: Some(0),
             ..Self::default()
         }
     }
 
-    /// Checks a rule, and returns it in the form that is stored.
+    /// Validates the rule, and returns it in the normalised form that is stored.
     pub fn checked(mut self) -> Result<Self, Refusal> {
         self.wanted
             .iter()
-            .try_for_each(|wanted| wanted.check_wanted("match"))?;
+            .try_for_each(|required_tags| required_tags.check_wanted("match"))?;
         match &self.per {
             Some(per) => tags::check_name(per, "per")?,
             None if self.is_fair() => {
@@ -157,10 +158,10 @@ impl Rule {
         if let Some(exceptions) = &mut self.exceptions {
             exceptions
                 .keys()
-                .try_for_each(|value| tags::check_value(value, "exceptions"))?;
-            let pairs = exceptions
-                .iter()
-                .map(|(value, limits)| (tags::comparable(per, value).into(), limits.clone()));
+                .try_for_each(|tag_value| tags::check_value(tag_value, "exceptions"))?;
+            let pairs = exceptions.iter().map(|(tag_value, limits)| {
+                (tags::comparable(per, tag_value).into(), limits.clone())
+            });
             *exceptions = pairs.collect();
         }
 
@@ -177,7 +178,7 @@ impl Rule {
             .try_for_each(|name| time_zone::parse(name).map(drop))
     }
 
-    /// Says where a stored rule may not do what was meant.
+    /// Returns warnings about settings of a stored rule that may not do what the owner intended.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let Err(problem) = self.check_zone(None) else {
@@ -214,7 +215,7 @@ impl Rule {
             .chain(self.all_exceptions().flat_map(|limits| &limits.amounts))
     }
 
-    /// Those that it limits for any value.
+    /// Returns the meters that the rule or any of its exceptions limits.
     #[must_use]
     pub fn meters(&self) -> BTreeSet<&str> {
         self.all_amounts()
@@ -294,26 +295,27 @@ impl Rule {
             .map_or(Some(TimeZone::UTC), |name| TimeZone::get(name.trim()).ok())
     }
 
-    /// For how long the amounts of this moment count.
+    /// Returns the period over which usage is currently added up, or `None` if the rule does not
+    /// limit usage.
     #[must_use]
     pub fn period(&self, now: Timestamp) -> Option<Period> {
         let Some(every) = self.every else {
             return self.every_ms.map(Period::Sliding);
         };
 
-        // A name may vanish from a later list of zones.
+        // A stored zone name may be missing from a later version of the time zone database.
         let zone = self.zone().unwrap_or(TimeZone::UTC);
         let today = jiff::Timestamp::from_millisecond(now.unix_ms())
             .ok()?
             .to_zoned(zone.clone())
             .date();
 
-        let (first, last) = if every == Every::Day {
+        let (first_day, last_day) = if every == Every::Day {
             (today, today)
         } else {
             (today.first_of_month(), today.last_of_month())
         };
-        let begin_ms = |day: Date| {
+        let midnight_ms = |day: Date| {
             Some(
                 day.to_zoned(zone.clone())
                     .ok()?
@@ -323,40 +325,40 @@ impl Rule {
         };
 
         Some(Period::Calendar(
-            begin_ms(first)?,
-            begin_ms(last.tomorrow().ok()?)?,
+            midnight_ms(first_day)?,
+            midnight_ms(last_day.tomorrow().ok()?)?,
         ))
     }
 
-    fn exception_for(&self, value: Option<&str>) -> Option<&Exception> {
-        self.exceptions.as_ref()?.get(value?)
+    fn exception_for(&self, tag_value: Option<&str>) -> Option<&Exception> {
+        self.exceptions.as_ref()?.get(tag_value?)
     }
 
-    /// The limit for a value of its `per` tag.
+    /// Returns the limit on running tasks for one value of the rule's `per` tag.
     #[must_use]
-    pub fn running_for(&self, value: Option<&str>) -> Option<u32> {
-        self.exception_for(value)
-            .and_then(|own| own.running)
+    pub fn running_for(&self, tag_value: Option<&str>) -> Option<u32> {
+        self.exception_for(tag_value)
+            .and_then(|exception| exception.running)
             .or(self.running)
     }
 
-    /// The limit on open tasks for a value of its `per` tag.
+    /// Returns the limit on open tasks for one value of the rule's `per` tag.
     #[must_use]
-    pub fn open_for(&self, value: Option<&str>) -> Option<u32> {
-        self.exception_for(value)
-            .and_then(|own| own.open)
+    pub fn open_for(&self, tag_value: Option<&str>) -> Option<u32> {
+        self.exception_for(tag_value)
+            .and_then(|exception| exception.open)
             .or(self.open)
     }
 
-    /// The millionths of each meter that a value of its `per` tag may use.
+    /// Returns the limit on each meter, in millionths, for one value of the rule's `per` tag.
     #[must_use]
-    pub fn amounts_for(&self, value: Option<&str>) -> BTreeMap<&str, i64> {
-        let own = self
-            .exception_for(value)
-            .and_then(|own| own.amounts.as_ref());
+    pub fn amounts_for(&self, tag_value: Option<&str>) -> BTreeMap<&str, i64> {
+        let exception = self
+            .exception_for(tag_value)
+            .and_then(|exception| exception.amounts.as_ref());
         self.amounts
             .iter()
-            .chain(own)
+            .chain(exception)
             .flat_map(Amounts::iter)
             .collect()
     }
@@ -381,7 +383,7 @@ pub struct RuleUse {
 pub struct RuleView {
     pub name: String,
     pub owner_id: UserId,
-    // The schema of `Rule` would allow no other fields.
+    // The schema of `Rule` forbids additional fields, so it cannot be used for a flattened field.
     #[serde(flatten)]
     #[schema(value_type = BTreeMap<String, Json>)]
     pub rule: Rule,

@@ -1,4 +1,9 @@
-//! The rules of all owners, and what a task needs of them.
+//! Holds the rules of all owners, and finds the limits that apply to a task.
+//!
+//! A limit is either on running tasks or on a *meter*, a named quantity such as `tokens`. Each
+//! limit has one counter for each value of the rule's `per` tag. A task that would exceed a limit
+//! moves from its lane (its normal queue) to a *wait lane*. Under a `fair` rule, tasks with the
+//! same tag value form a *party*, and the parties are served round-robin.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,16 +23,17 @@ use crate::tasks::record::terms::Lane;
 /// One owner's rules, by name.
 pub type RuleSet = BTreeMap<String, Rule>;
 
-/// Wait lanes begin with these bytes, so that a walk through the lanes can leave them out.
+/// The lowest id of a wait lane. All wait lanes share its prefix, so a query over the normal lanes
+/// can exclude them.
 pub const FIRST_WAIT_LANE: Lane = [
     0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
 ];
 
-/// Stands for claims among the names of a rule's meters.
+/// The placeholder for a meter's name in the id of a counter of running tasks.
 pub const RUNNING: &str = "";
 
-/// The ids of the allowances of one rule and meter. They begin alike, so that the store finds them
-/// as a range.
+/// The ids of all counters for one rule and meter. The ids share a prefix, so the store can read
+/// them as a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct AllowanceIds(AllowanceId);
 
@@ -53,14 +59,14 @@ impl AllowanceIds {
         self.ending(value.map_or([0; 16], |value| id_of(&[value.as_bytes()])))
     }
 
-    /// The first and the last.
+    /// Returns the lowest and the highest possible id.
     #[must_use]
     pub fn range(self) -> [AllowanceId; 2] {
         [self.ending([0; 16]), self.ending([0xFF; 16])]
     }
 }
 
-/// An allowance that a task counts against.
+/// A limit that applies to a task, and the counter that tracks the limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Need<'a> {
     pub allowance: AllowanceId,
@@ -68,54 +74,60 @@ pub struct Need<'a> {
     pub owner: UserId,
     pub name: &'a str,
     pub meter: &'a str,
-    /// Under a `fair` rule: a hash of the tag value with which the task takes turns.
+    /// Under a `fair` rule, a hash of the tag value by which the task is grouped.
     pub party: Option<[u8; 16]>,
     rule: &'a Rule,
 }
 
-/// No rule applies to a cleanup, because holding or failing it would keep a resource from being
-/// released.
+/// Returns whether a rule applies to a task. No rule applies to a cleanup task, because delaying or
+/// failing the cleanup would leak the resource that it releases.
 pub(super) fn matches(rule: &Rule, task: &Task) -> bool {
     task.cleanup().is_none()
         && rule
             .wanted
             .as_ref()
-            .is_none_or(|wanted| task.has_tags(wanted))
+            .is_none_or(|required_tags| task.has_tags(required_tags))
 }
 
-/// The tag by which a task takes turns with others.
+/// Returns the name of the tag by which a `fair` rule groups this task, if any.
 fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
-    let fair = rules
+    let fair_rules = rules
         .values()
         .filter(|rule| rule.is_fair() && matches(rule, task));
-    fair.filter_map(|rule| rule.per.as_deref())
+    fair_rules
+        .filter_map(|rule| rule.per.as_deref())
         .find(|per| task.tag(per).is_some())
 }
 
-/// The party of the wait lane for these needs. Without a rule that has `per`, all parties share
-/// that lane and take turns in it.
+/// Returns the party of the wait lane for these limits. If none of the rules has a `per` tag, all
+/// parties share one wait lane, and the result is `None`.
 #[must_use]
-pub fn party_of_wait_lane(needs: &[Need<'_>]) -> Option<[u8; 16]> {
-    needs.iter().find(|need| need.rule.per.is_some())?.party
+pub fn party_of_wait_lane(limits: &[Need<'_>]) -> Option<[u8; 16]> {
+    limits.iter().find(|limit| limit.rule.per.is_some())?.party
 }
 
-/// What a task needs of one of its owner's rules.
+/// Returns the limits that one rule of the task's owner puts on the task.
 #[must_use]
 pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) -> Vec<Need<'a>> {
-    let Some(owner) = task.client_owner.filter(|_| matches(rule, task)) else {
+    let Some(owner) = task.client_owner else {
         return Vec::new();
     };
+    if !matches(rule, task) {
+        return Vec::new();
+    }
 
-    let value = rule.per.as_ref().and_then(|per| task.tag(per));
-    let value = value.as_deref();
+    let tag_value = rule.per.as_ref().and_then(|per| task.tag(per));
+    let tag_value = tag_value.as_deref();
 
-    // A value without a limit is counted too, so that a limit which it gets later finds its claims.
-    let running = rule
+    // Tasks are counted even if their tag value has no limit, so that the count is correct if a
+    // limit is added later.
+    let running_bound = rule
         .limits_running()
-        .then(|| Bound::Running(rule.running_for(value).unwrap_or(u32::MAX)));
+        .then(|| Bound::Running(rule.running_for(tag_value).unwrap_or(u32::MAX)));
+
     let period = rule.period(now);
-    let capped = rule
-        .amounts_for(value)
+    let usage_bounds = rule
+        .amounts_for(tag_value)
         .into_iter()
         .filter_map(|(meter, max)| {
             let is_rate = rule.then.is_none() && meter != TASKS;
@@ -124,24 +136,22 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
                 period: period?,
                 spent_at: max + i64::from(is_rate),
                 fails: rule.then == Some(Then::Fail),
-                // A yes would add nothing to a limit of 0.
+                // With a limit of 0, an approval would grant nothing.
                 asks: rule.then == Some(Then::Ask) && max > 0,
             };
 
-            Some((
-                meter,
-                if meter == TASKS {
-                    Bound::Starts(cap)
-                } else {
-                    Bound::Use(cap)
-                },
-            ))
+            let bound = if meter == TASKS {
+                Bound::Starts(cap)
+            } else {
+                Bound::Use(cap)
+            };
+            Some((meter, bound))
         });
 
-    let need = |(meter, bound)| {
-        let allowance = AllowanceIds::of(owner, name, rule, meter).for_value(value);
+    let to_applied_limit = |(meter, bound)| {
+        let counter_id = AllowanceIds::of(owner, name, rule, meter).for_value(tag_value);
         Need {
-            allowance,
+            allowance: counter_id,
             bound,
             owner,
             name,
@@ -151,24 +161,27 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
         }
     };
 
-    running
+    running_bound
         .map(|bound| (RUNNING, bound))
         .into_iter()
-        .chain(capped)
-        .map(need)
+        .chain(usage_bounds)
+        .map(to_applied_limit)
         .collect()
 }
 
-/// The wait lane for the jobs of a lane that have these needs. It depends on what the rules match,
-/// so a job in a wait lane from before a change shows that the others there may differ from it.
+/// Returns the id of the wait lane for the jobs of `lane` that have these limits. The id also
+/// depends on the tags that the rules match. After a rule has changed, a waiting job therefore gets
+/// a different id, which shows that the jobs in its old wait lane may no longer have the same
+/// limits.
 #[must_use]
-pub fn wait_lane<'a>(lane: Lane, needs: impl Iterator<Item = &'a Need<'a>>) -> Lane {
-    let mut described = Vec::from(lane);
-    for need in needs {
-        described.extend(need.allowance);
-        described.extend(Json::of(&need.rule.wanted).as_bytes());
+pub fn wait_lane<'a>(lane: Lane, limits: impl Iterator<Item = &'a Need<'a>>) -> Lane {
+    let mut hash_input = Vec::from(lane);
+    for limit in limits {
+        hash_input.extend(limit.allowance);
+        hash_input.extend(Json::of(&limit.rule.wanted).as_bytes());
     }
-    let mut id = id_of(&[&described]);
+
+    let mut id = id_of(&[&hash_input]);
     id[..6].copy_from_slice(&FIRST_WAIT_LANE[..6]);
     id
 }
@@ -181,22 +194,22 @@ pub struct Rulebook {
 }
 
 impl Rulebook {
-    /// All that a task counts against; `None` if its owner has no rules.
+    /// Returns all limits that apply to a task, or `None` if its owner has no rules.
     #[must_use]
     pub fn needs(&self, task: &Task, now: Timestamp) -> Option<Vec<Need<'_>>> {
         let rules = self.sets.get(&task.client_owner?)?;
         let party = fair_tag(rules, task)
             .and_then(|name| task.tag(name))
             .map(|value| id_of(&[value.as_bytes()]));
-        let needs = rules
+        let limits = rules
             .iter()
             .flat_map(|(name, rule)| needs_of(name, rule, task, now));
-        Some(needs.map(|need| Need { party, ..need }).collect())
+        Some(limits.map(|limit| Need { party, ..limit }).collect())
     }
 
-    /// The rate rules of a user whose agent works on another owner's task. They see only the task's
-    /// capability, because its client could use other tags to avoid a rule, or to use up the
-    /// allowance of one of that user's customers.
+    /// Returns the rate limits of a seller, that is, of a user whose agent works on another owner's
+    /// task. The seller's rules see only the task's capability. Otherwise, the client could choose
+    /// tags that avoid a rule, or that use up the limit of one of the seller's customers.
     #[must_use]
     pub fn needs_of_seller(
         &self,
@@ -204,31 +217,26 @@ impl Rulebook {
         task: &Task,
         now: Timestamp,
     ) -> Option<Vec<Need<'_>>> {
-        let untagged = Task {
+        let seller_task = Task {
+            client_owner: Some(seller),
             tags: Tags::default(),
             external_client: None,
             queue: None,
             ..task.clone()
         };
 
-        let mut needs = self.needs(
-            &Task {
-                client_owner: Some(seller),
-                ..untagged
-            },
-            now,
-        )?;
-        needs.retain(|need| need.rule.then.is_none());
-        Some(needs)
+        let mut limits = self.needs(&seller_task, now)?;
+        limits.retain(|limit| limit.rule.then.is_none());
+        Some(limits)
     }
 
-    /// The rules of a job's owner, with its task.
+    /// Returns the rules of a job's owner, and the job's task.
     fn of<'j>(&self, job: &'j Job) -> Option<(&RuleSet, &'j Task)> {
         let task = job.task()?;
         Some((self.sets.get(&task.client_owner?)?, task))
     }
 
-    /// Notes on a new job the tag by which it takes turns with others.
+    /// Stores on a new job the name of the tag by which a `fair` rule groups it.
     pub fn set_fair_tag(&self, job: &mut Job) {
         let Some((rules, task)) = self.of(job) else {
             return;

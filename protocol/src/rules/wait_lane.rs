@@ -1,7 +1,10 @@
-//! The order in which the wait lanes of one allowance are served.
+//! Decides the order in which the wait lanes of one limit counter are served. A wait lane is a
+//! queue of jobs that would exceed a rule's limit, and a limit counter tracks how much of that
+//! limit is in use.
 //!
-//! Under a `fair` rule the lanes of one *party* share their turns. Otherwise an organisation would
-//! get a turn for each of its users as soon as another rule gives every user a wait lane.
+//! Under a `fair` rule, the lanes with the same tag value form a *party*, and the parties are
+//! served round-robin. Without this grouping, an organisation would be served once for each of its
+//! users as soon as another rule gives every user a separate wait lane.
 
 use std::collections::HashMap;
 
@@ -10,75 +13,83 @@ use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
 use crate::tasks::record::terms::Lane;
 
-/// The row of a wait lane.
+/// The stored row of a wait lane.
 #[derive(Clone, Copy, Debug)]
 pub struct WaitLane {
     pub lane: Lane,
     pub owner: UserId,
-    /// The allowance that it waits for.
+    /// The exhausted counter that the lane waits for.
     pub allowance: AllowanceId,
     pub party: Option<[u8; 16]>,
-    /// The lanes of one allowance are served in this order, and then by `served_at`. It is 0 until
-    /// the lane has a place.
+    /// The lanes of one counter are served in the order of this field, and then of `served_at`. The
+    /// value is 0 until a position has been assigned.
     pub position: i64,
-    /// When it was added, or has last admitted a job.
+    /// When the lane was created, or last released a job to its normal queue.
     pub served_at: Timestamp,
-    /// The last job that it has admitted, as long as that waits for a worker.
+    /// The last job that the lane has released, while that job still waits for a worker.
     pub admitted: Option<TaskId>,
 }
 
 impl WaitLane {
-    pub fn wait_for(&mut self, allowance: AllowanceId) {
-        if allowance != self.allowance {
-            self.allowance = allowance;
+    /// Attaches the lane to a counter. If the counter changes, the lane loses its position.
+    pub fn wait_for(&mut self, counter_id: AllowanceId) {
+        if counter_id != self.allowance {
+            self.allowance = counter_id;
             self.position = 0;
         }
     }
 
-    /// The lanes with the same value take turns as one.
+    /// Returns the key by which lanes are grouped for round-robin order. A lane without a party is
+    /// its own group.
     fn group(&self) -> [u8; 16] {
         self.party.unwrap_or(self.lane)
     }
 }
 
-/// By allowance and party: the higher of the allowance's lowest position and the party's highest.
+/// The position after which a lane is reinserted, by counter and party. It is the counter's lowest
+/// position or the party's highest position, whichever is greater.
 pub type Fronts = HashMap<(AllowanceId, Option<[u8; 16]>), i64>;
 
-/// Moves each lane that is new or was just served behind the others of its party.
-pub fn move_back<'a>(lanes: impl Iterator<Item = &'a mut WaitLane>, mut fronts: Fronts) {
+/// Moves each of these lanes, which are new or have just been served, behind the other lanes of its
+/// party.
+pub fn move_back<'a>(lanes: impl Iterator<Item = &'a mut WaitLane>, mut insert_positions: Fronts) {
     for lane in lanes {
-        let front = fronts.entry((lane.allowance, lane.party)).or_default();
-        lane.position = lane.position.max(*front) + 1;
+        let insert_after = insert_positions
+            .entry((lane.allowance, lane.party))
+            .or_default();
+        lane.position = lane.position.max(*insert_after) + 1;
         if lane.party.is_some() {
-            *front = lane.position;
+            *insert_after = lane.position;
         }
     }
 }
 
-/// Divides the room for `jobs` evenly among the parties of these lanes, and then among each party's
-/// lanes.
+/// Divides `job_count` jobs evenly among the parties of these lanes, and then among each party's
+/// lanes. Returns each lane that gets any jobs, with their number.
 #[must_use]
-pub fn share_out(lanes: &[WaitLane], jobs: usize) -> Vec<(WaitLane, usize)> {
+pub fn share_out(lanes: &[WaitLane], job_count: usize) -> Vec<(WaitLane, usize)> {
     let mut groups: Vec<Vec<usize>> = Vec::new();
-    for (place, lane) in lanes.iter().enumerate() {
+    for (index, lane) in lanes.iter().enumerate() {
         match groups
             .iter_mut()
             .find(|group| lanes[group[0]].group() == lane.group())
         {
-            Some(group) => group.push(place),
-            None => groups.push(vec![place]),
+            Some(group) => group.push(index),
+            None => groups.push(vec![index]),
         }
     }
 
-    let mut shares = vec![0; lanes.len()];
-    for (nth, group) in groups.iter().cycle().take(jobs).enumerate() {
-        shares[group[nth / groups.len() % group.len()]] += 1;
+    let mut job_counts = vec![0; lanes.len()];
+    for (job_index, group) in groups.iter().cycle().take(job_count).enumerate() {
+        let round = job_index / groups.len();
+        let lane_index = group[round % group.len()];
+        job_counts[lane_index] += 1;
     }
 
     lanes
         .iter()
         .copied()
-        .zip(shares)
-        .filter(|(_, share)| *share > 0)
+        .zip(job_counts)
+        .filter(|(_, count)| *count > 0)
         .collect()
 }

@@ -1,19 +1,21 @@
-//! The allowances and claims that a batch still has to read from the store.
+//! Lists the limit counters that a batch (one transaction over many queued jobs) still has to read
+//! from the store. A limit counter tracks how much of one limit of a rule is in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::allowance::{AllowanceId, Bound};
 use crate::base::ids::{TaskId, UserId};
 
-/// Why a batch wants an allowance.
+/// The reason why a batch requests a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To choose among queued jobs. If another transaction has the allowance, those jobs stay in
-    /// their lane.
+    /// The batch is choosing among queued jobs. If another transaction has locked the counter, the
+    /// batch skips those jobs instead of waiting.
     Choose,
-    /// To decide about a job that the batch names.
+    /// The batch must decide about a specific job, so it waits for the counter if necessary.
     Decide,
-    /// To change the allowance's question or its line.
+    /// The batch changes the counter's request for a higher budget, or its queue of `acquire`
+    /// requests.
     Change,
 }
 
@@ -21,11 +23,12 @@ pub enum Purpose {
 pub struct WantedAllowance {
     pub id: AllowanceId,
     pub owner: UserId,
-    /// `None` if the allowance is only due.
+    /// `None` if the counter is requested only for its periodic check, and not for a job.
     pub bound: Option<Bound>,
-    /// A claim changes nothing in an allowance for a meter. So one that has room is read without a
-    /// lock, and claims do not wait for reports of usage.
+    /// Whether the counter must be locked. A claim does not change a usage counter, so such a
+    /// counter is first read without a lock. Claims then do not have to wait for usage reports.
     pub needs_lock: bool,
+    /// Whether the store may skip the counter if another transaction has locked it.
     pub is_optional: bool,
 }
 
@@ -45,18 +48,19 @@ impl WantedAllowance {
 
 #[derive(Default)]
 pub struct Wanted {
-    /// In the order in which all nodes lock them.
+    /// The counters, sorted by id, which is the order in which every node locks them.
     pub allowances: BTreeMap<AllowanceId, WantedAllowance>,
-    /// The tasks for which the store has to say which allowances count their claims.
+    /// The claimed tasks for which the store must look up the counters that include their claims.
     pub claims: BTreeSet<TaskId>,
 }
 
 impl Wanted {
-    pub fn add(&mut self, new: WantedAllowance) {
-        let wanted = self.allowances.entry(new.id).or_insert(new);
-        wanted.bound = new.bound.or(wanted.bound);
-        wanted.needs_lock |= new.needs_lock;
-        wanted.is_optional &= new.is_optional;
+    /// Adds a request, or merges it with an earlier request for the same counter.
+    pub fn add(&mut self, request: WantedAllowance) {
+        let merged = self.allowances.entry(request.id).or_insert(request);
+        merged.bound = request.bound.or(merged.bound);
+        merged.needs_lock |= request.needs_lock;
+        merged.is_optional &= request.is_optional;
     }
 
     #[must_use]

@@ -1,29 +1,31 @@
-//! Amounts that count for a time.
+//! Adds up the amounts, such as tokens, that were used within a rule's period.
 //!
-//! A window also keeps the amounts of the last month that no longer count, with less precision the
-//! older they are. A rule whose period is changed then finds what was used in its new period.
+//! A window also retains the last month's amounts after they have left the period, with less
+//! precision the older they are. If the rule's period is changed, the usage in the new period is
+//! therefore still known.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::time::{DAY_MS, Timestamp};
 
-/// A sliding window has about so many entries, however much it counts.
+/// The approximate number of entries into which a sliding period is divided.
 const ENTRIES: i64 = 100;
 const HOUR_MS: i64 = DAY_MS / 24;
-/// No period is longer than this.
+/// How long amounts are retained. No period is longer than this.
 const KEPT_MS: i64 = 31 * DAY_MS + HOUR_MS;
 
-/// For how long an amount counts.
+/// The span of time over which amounts are added up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Period {
+    /// A sliding window of this many milliseconds.
     Sliding(i64),
-    /// The current day or month, in Unix milliseconds.
+    /// The start and the end of the current day or month, in Unix milliseconds.
     Calendar(i64, i64),
 }
 
 impl Period {
-    /// When an amount from this time no longer counts.
+    /// Returns when an amount that was used at `at_ms` stops counting.
     const fn end_ms(self, at_ms: i64) -> i64 {
         match self {
             Self::Sliding(ms) => at_ms + ms,
@@ -32,21 +34,27 @@ impl Period {
         }
     }
 
-    /// Amounts of one slot share an entry. The slots of a calendar period begin with that period.
+    /// Returns a key for the time bucket of `at_ms`. Amounts in the same bucket are merged into one
+    /// entry. Older buckets are wider, and the buckets of a calendar period are aligned with its
+    /// start.
     fn slot(self, at_ms: i64, now: Timestamp) -> (bool, i64, i64) {
-        let counts = self.end_ms(at_ms) > now.unix_ms();
-        let by_age = match now.unix_ms() - at_ms {
+        let is_in_period = self.end_ms(at_ms) > now.unix_ms();
+        let max_width_ms = match now.unix_ms() - at_ms {
             ..HOUR_MS => HOUR_MS / 12,
             age_ms if age_ms < DAY_MS + 2 * HOUR_MS => HOUR_MS,
             _ => DAY_MS,
         };
 
         let (origin_ms, width_ms) = match self {
-            Self::Sliding(ms) if counts => (0, (ms / ENTRIES).clamp(1, by_age)),
-            Self::Sliding(_) => (0, by_age),
-            Self::Calendar(from_ms, _) => (from_ms, by_age),
+            Self::Sliding(ms) if is_in_period => (0, (ms / ENTRIES).clamp(1, max_width_ms)),
+            Self::Sliding(_) => (0, max_width_ms),
+            Self::Calendar(from_ms, _) => (from_ms, max_width_ms),
         };
-        (counts, width_ms, (at_ms - origin_ms).div_euclid(width_ms))
+        (
+            is_in_period,
+            width_ms,
+            (at_ms - origin_ms).div_euclid(width_ms),
+        )
     }
 
     #[must_use]
@@ -57,8 +65,8 @@ impl Period {
         }
     }
 
-    /// How much longer an acquired amount counts, since its provider sees the request a little
-    /// later.
+    /// Returns how much longer an acquired amount counts. The margin is needed because the external
+    /// service, such as a model API, receives the request a little later.
     #[must_use]
     pub fn margin_ms(self) -> i64 {
         if let Self::Sliding(ms) = self {
@@ -69,16 +77,17 @@ impl Period {
     }
 }
 
-/// Times with amounts, oldest first. Close ones share the time of the latest, so none leaves too
-/// early.
+/// Pairs of a time in Unix milliseconds and an amount, oldest first. Merged entries take the latest
+/// of their times, so that no amount expires too early.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window(Vec<(i64, i64)>);
 
 impl Window {
     fn within(&self, period: Period, now: Timestamp) -> &[(i64, i64)] {
-        &self.0[self
+        let first_index = self
             .0
-            .partition_point(|(at_ms, _)| period.end_ms(*at_ms) <= now.unix_ms())..]
+            .partition_point(|(at_ms, _)| period.end_ms(*at_ms) <= now.unix_ms());
+        &self.0[first_index..]
     }
 
     #[must_use]
@@ -90,22 +99,25 @@ impl Window {
 
     pub fn add(&mut self, amount: i64, at: Timestamp, period: Period, now: Timestamp) {
         self.0.retain(|(at_ms, _)| at_ms + KEPT_MS > now.unix_ms());
-        // The last entry may be from a node whose clock is ahead.
+
+        // The entries must stay sorted, even if the last one came from a node whose clock is ahead.
         let at_ms = self
             .0
             .last()
             .map_or(at.unix_ms(), |(last_ms, _)| at.unix_ms().max(*last_ms));
         self.0.push((at_ms, amount));
+
         self.0.dedup_by(|later, earlier| {
-            let is_same_slot = period.slot(later.0, now) == period.slot(earlier.0, now);
-            if is_same_slot {
+            let is_same_bucket = period.slot(later.0, now) == period.slot(earlier.0, now);
+            if is_same_bucket {
                 *earlier = (later.0, earlier.1.saturating_add(later.1));
             }
-            is_same_slot
+            is_same_bucket
         });
     }
 
-    /// When the total falls below `limit`; `None` if it is below already, or never will be.
+    /// Returns when the total will fall below `limit`. Returns `None` if it is already below, or
+    /// never will be.
     pub(super) fn opens_at(&self, limit: i64, period: Period, now: Timestamp) -> Option<Timestamp> {
         let mut total = 0_i64;
         let (at_ms, _) = self.within(period, now).iter().rev().find(|(_, amount)| {
@@ -115,7 +127,8 @@ impl Window {
         (limit > 0).then(|| Timestamp::from_unix_ms(period.end_ms(*at_ms)))
     }
 
-    /// When no period can count any of its amounts; `None` if that has come.
+    /// Returns when the newest amount becomes too old for any period, or `None` if that time has
+    /// passed.
     pub(super) fn kept_until(&self, now: Timestamp) -> Option<Timestamp> {
         self.0
             .last()

@@ -1,9 +1,9 @@
-//! Ordinary cron in a time zone. `croner` finds the next time on a wall clock, and this file places
-//! it in the zone.
+//! Evaluates cron expressions in a time zone. The `croner` crate finds the next wall-clock time,
+//! and this file converts that time to an instant in the zone.
 //!
-//! A time that summer time removes runs when the gap ends, and a time that it repeats runs once. An
-//! expression with every hour means elapsed time instead, so it neither gains a run nor pauses for
-//! an hour.
+//! If daylight saving time skips the scheduled time, the run happens at the end of the gap. If the
+//! time occurs twice, the run happens once. An expression that matches every hour follows elapsed
+//! time instead, so it neither gains a run nor pauses for an hour.
 
 use croner::parser::CronParser;
 use jiff::tz::{Offset, TimeZone};
@@ -46,7 +46,7 @@ fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, "cron", message)
 }
 
-/// Cuts the names of days and months to the three letters that `croner` knows.
+/// Shortens the names of days and months to the three letters that `croner` accepts.
 fn with_short_names(field: &str) -> String {
     let shorten = |piece: &str| {
         let word = piece.trim_end_matches(|letter: char| !letter.is_ascii_alphabetic());
@@ -72,7 +72,7 @@ fn parse(fields: &str) -> Option<croner::Cron> {
 }
 
 pub(super) struct Cron {
-    /// Six, seconds first.
+    /// The six fields of the expression, starting with the seconds.
     fields: Vec<String>,
     zone: TimeZone,
 }
@@ -83,28 +83,31 @@ impl Cron {
             return Err(invalid(format!("must have at most {CHARS_MAX} characters")));
         }
 
-        let typed = expression
+        let normalized = expression
             .trim()
             .to_lowercase()
             .replace(['–', '—'], "-")
             .replace(", ", ",");
-        if typed.contains("tz=") {
+        if normalized.contains("tz=") {
             return Err(invalid(
                 "must not include a time zone. Set `time_zone` instead",
             ));
         }
 
-        let nickname = NICKNAMES.iter().find(|(name, _)| *name == typed);
-        if nickname.is_none() && typed.starts_with('@') {
+        let nickname = NICKNAMES.iter().find(|(name, _)| *name == normalized);
+        if nickname.is_none() && normalized.starts_with('@') {
             return Err(invalid(
                 "the supported shortcuts are @hourly, @daily, @weekly, @monthly and @yearly. For an \
                  interval, use `every_ms`",
             ));
         }
 
-        let typed = nickname.map_or(typed.as_str(), |(_, fields)| fields);
-        let mut fields: Vec<String> = typed.split_whitespace().map(with_short_names).collect();
-        let note = match fields.len() {
+        let normalized = nickname.map_or(normalized.as_str(), |(_, fields)| fields);
+        let mut fields: Vec<String> = normalized
+            .split_whitespace()
+            .map(with_short_names)
+            .collect();
+        let hint = match fields.len() {
             5 => {
                 fields.insert(0, "0".into());
                 ""
@@ -116,12 +119,13 @@ impl Cron {
             }
         };
 
-        for (place, rule) in FIELD_RULES.iter().enumerate() {
-            let mut alone = ["*"; 6];
-            alone[place] = &fields[place];
-            if parse(&alone.join(" ")).is_none() {
+        // Each field is parsed on its own, so that the error can say which field is wrong.
+        for (index, rule) in FIELD_RULES.iter().enumerate() {
+            let mut test_fields = ["*"; 6];
+            test_fields[index] = &fields[index];
+            if parse(&test_fields.join(" ")).is_none() {
                 return Err(invalid(format!(
-                    "{rule}. Lists (1,3), ascending ranges (1-5) and steps (*/2) are also allowed{note}"
+                    "{rule}. Lists (1,3), ascending ranges (1-5) and steps (*/2) are also allowed{hint}"
                 )));
             }
         }
@@ -147,31 +151,32 @@ impl Cron {
         Ok(())
     }
 
-    /// In crontab, a day must match both day fields if one of them begins with `*`. `croner` needs
-    /// a `+` before the days of the week for that. Returns the expression in that form, which older
-    /// nodes read too, if it needs the `+`.
+    /// Returns a rewritten expression if a day must match both the day of the month and the day of
+    /// the week. In crontab, this is the case if one of those fields begins with `*`. To get that
+    /// behaviour from `croner`, the days of the week need a `+` prefix. Nodes of older releases
+    /// understand the prefix too.
     pub(super) fn with_both_day_fields(&self) -> Option<String> {
-        let days = [self.fields[DAYS].as_str(), self.fields[WEEKDAYS].as_str()];
-        let is_settled = days
+        let day_fields = [self.fields[DAYS].as_str(), self.fields[WEEKDAYS].as_str()];
+        let is_unambiguous = day_fields
             .iter()
             .any(|field| matches!(*field, "*" | "?") || field.starts_with('+'));
-        if is_settled || !days.iter().any(|field| field.starts_with('*')) {
+        if is_unambiguous || !day_fields.iter().any(|field| field.starts_with('*')) {
             return None;
         }
 
-        let first = usize::from(self.fields[0] == "0");
+        let first_field = usize::from(self.fields[0] == "0");
         Some(format!(
             "{} +{}",
-            self.fields[first..WEEKDAYS].join(" "),
+            self.fields[first_field..WEEKDAYS].join(" "),
             self.fields[WEEKDAYS]
         ))
     }
 
-    /// The first time after `after`; `None` if no day matches.
+    /// Returns the first matching time after `after`, or `None` if no day matches.
     pub(super) fn next_after(&self, after: Timestamp) -> Option<Timestamp> {
         let instant = |second: i64| jiff::Timestamp::from_second(second).ok();
-        let mut from = after.unix_ms() / 1_000;
-        let year = Offset::UTC.to_datetime(instant(from)?).year();
+        let mut from_second = after.unix_ms() / 1_000;
+        let year = Offset::UTC.to_datetime(instant(from_second)?).year();
         let cron = parse(&format!(
             "{} {}-{}",
             self.fields.join(" "),
@@ -180,33 +185,41 @@ impl Cron {
         ))?;
 
         let has_every_hour = matches!(self.fields[HOURS].as_str(), "*" | "*/1" | "0/1" | "0-23");
-        let mut offset = self.zone.to_offset(instant(from)?);
-        let mut changes = self.zone.following(instant(from)?).peekable();
+        let mut offset = self.zone.to_offset(instant(from_second)?);
+        let mut transitions = self.zone.following(instant(from_second)?).peekable();
+        // Each round searches with a fixed UTC offset, and starts again if the offset changes
+        // before the match.
         loop {
-            let clock = chrono::DateTime::from_timestamp(from + i64::from(offset.seconds()), 0)?;
-            let on_clock = cron.find_next_occurrence(&clock, false).ok()?.timestamp();
-            let found = on_clock - i64::from(offset.seconds());
-            if let Some(change) = changes.next_if(|change| change.timestamp().as_second() <= found)
+            let wall_clock =
+                chrono::DateTime::from_timestamp(from_second + i64::from(offset.seconds()), 0)?;
+            let wall_clock_second = cron
+                .find_next_occurrence(&wall_clock, false)
+                .ok()?
+                .timestamp();
+            let found_second = wall_clock_second - i64::from(offset.seconds());
+
+            if let Some(transition) =
+                transitions.next_if(|transition| transition.timestamp().as_second() <= found_second)
             {
-                let changed_at = change.timestamp().as_second();
-                offset = change.offset();
-                if !has_every_hour && on_clock < changed_at + i64::from(offset.seconds()) {
+                let changed_at = transition.timestamp().as_second();
+                offset = transition.offset();
+                if !has_every_hour && wall_clock_second < changed_at + i64::from(offset.seconds()) {
                     return Some(Timestamp::from_unix_ms(changed_at * 1_000));
                 }
-                from = changed_at - 1;
-            } else if has_every_hour || !self.is_repetition(instant(found)?) {
-                return Some(Timestamp::from_unix_ms(found * 1_000));
+                from_second = changed_at - 1;
+            } else if has_every_hour || !self.is_repetition(instant(found_second)?) {
+                return Some(Timestamp::from_unix_ms(found_second * 1_000));
             } else {
-                from = found;
+                from_second = found_second;
             }
         }
     }
 
-    /// Whether the clock has shown this moment's time before.
+    /// Returns whether this wall-clock time has already occurred, because the clocks were set back.
     fn is_repetition(&self, moment: jiff::Timestamp) -> bool {
-        let shown = self.zone.to_datetime(moment);
+        let wall_clock = self.zone.to_datetime(moment);
         self.zone
-            .to_ambiguous_timestamp(shown)
+            .to_ambiguous_timestamp(wall_clock)
             .earlier()
             .is_ok_and(|first| first != moment)
     }

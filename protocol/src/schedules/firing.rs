@@ -1,5 +1,7 @@
-//! A schedule's change together with the task that it starts. A batch stores both, or neither if
-//! the schedule's version is no longer the one that was read, so any node may fire any schedule.
+//! A *firing* is the update of a due schedule, together with the task that the update starts.
+//!
+//! One transaction stores both. It stores neither if the schedule's version has changed since it
+//! was read, so any node may fire any schedule without starting a run twice.
 
 use std::sync::Arc;
 
@@ -20,18 +22,19 @@ pub(crate) enum NewWork {
     Turn(Box<NewTurn>),
 }
 
-/// The task of one run.
+/// The task that one run of a schedule starts.
 #[derive(Clone, Debug)]
 pub struct Start {
     pub(crate) due_at: Timestamp,
     pub(crate) work: NewWork,
-    /// The open task of the last run, which this one cancels.
+    /// The previous run's task, if that task is still open and this run cancels it.
     pub(crate) interrupted: Option<TaskId>,
 }
 
 impl Start {
-    /// `task` is what the schedule's request builds. In a conversation its input becomes the
-    /// instruction. `open_task` is the last run's task, if that has not ended.
+    /// `task` is built from the schedule's definition. If the schedule has a conversation, the task
+    /// becomes a turn, with its input as the instruction. `open_task` is the previous run's task,
+    /// if that task has not ended.
     #[must_use]
     pub fn new(
         schedule: &Schedule,
@@ -39,8 +42,9 @@ impl Start {
         mut task: Task,
         open_task: Option<TaskId>,
     ) -> Self {
-        let interrupted =
-            open_task.filter(|_| schedule.definition.if_busy == request::IfBusy::Interrupt);
+        let should_interrupt = schedule.definition.if_busy == request::IfBusy::Interrupt;
+        let interrupted = if should_interrupt { open_task } else { None };
+
         let conversation = schedule
             .conversation()
             .zip(schedule.definition.conversation.as_ref());
@@ -64,7 +68,9 @@ impl Start {
         let conversation = Conversation::new(id, name, &task, "");
         let mut turn = NewTurn::new(Job::new_task(Arc::new(task)), conversation, IfBusy::Wait);
 
-        // A repeating schedule whose last run still waits must not fill the conversation.
+        // A scheduled turn is normally accepted even if the conversation is full. The exception is
+        // a repeating schedule whose previous run is still open, which could otherwise add turns
+        // without limit.
         turn.cannot_be_resent =
             open_task.is_none() || interrupted.is_some() || !schedule.definition.timing.repeats();
         Self {
@@ -89,7 +95,7 @@ impl Start {
 
 #[derive(Clone, Debug)]
 pub struct Firing {
-    /// The schedule after its change, but still with the version that was read.
+    /// The updated schedule. It still has the version that was read from the store.
     pub schedule: Schedule,
     pub start: Option<Start>,
 }

@@ -1,7 +1,9 @@
-//! Schedules, which start a task or a turn at given times.
+//! Schedules start a task or a conversation turn at given times.
 //!
-//! * [`request`]: what a client declares; [`timing`], `cron`: when that is due
-//! * [`schedule`]: the record and its changes; [`firing`]: one due time as a batch stores it
+//! * [`request`] validates the definition that a client sends.
+//! * [`timing`] and `cron` calculate the run times.
+//! * [`schedule`] has the stored record and its changes.
+//! * [`firing`] combines a schedule's update with the task that the update starts.
 
 mod cron;
 pub mod firing;

@@ -1,4 +1,4 @@
-//! What a client declares of a schedule.
+//! Validates the request with which a client declares (creates or replaces) a schedule.
 
 use std::ops::RangeInclusive;
 
@@ -16,8 +16,9 @@ use crate::limits::{Limits, check_document};
 use crate::tasks::record::TaskRequest;
 use crate::tasks::record::tags::Tags;
 
-/// How long a schedule without a next time stays. No run may be later, so a single time that is declared again after
-/// its schedule has gone does not run twice.
+/// How long a schedule is retained after its last run time. This is also the maximum lateness of a
+/// run. A one-time schedule that is declared again after its deletion is therefore too late to run
+/// a second time.
 pub(super) const KEPT_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 
@@ -26,11 +27,11 @@ const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 #[serde(rename_all = "snake_case")]
 #[schema(as = ScheduleIfBusy)]
 pub enum IfBusy {
-    /// It leaves this time out.
+    /// Skips this run.
     Skip,
-    /// It queues another task.
+    /// Queues another task.
     Queue,
-    /// It cancels that task, and queues another.
+    /// Cancels the open task, and queues another.
     Interrupt,
 }
 
@@ -66,7 +67,7 @@ pub struct ScheduleRequest {
     pub task: Option<Json>,
 }
 
-/// A schedule as it was declared, with its defaults.
+/// A schedule as the client declared it, with the defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     pub timing: Timing,
@@ -78,7 +79,7 @@ pub struct Definition {
     pub spread_ms: i64,
     pub conversation: Option<String>,
     pub task: Json,
-    /// The tags of the task whose worker has declared it.
+    /// If a worker declared the schedule while running a task, these are that task's tags.
     pub inherited_tags: Tags,
 }
 
@@ -115,12 +116,13 @@ impl ScheduleRequest {
         })?;
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
 
+        let default_if_busy = if timing.repeats() {
+            IfBusy::Skip
+        } else {
+            IfBusy::Queue
+        };
         let definition = Definition {
-            if_busy: self.if_busy.unwrap_or(if timing.repeats() {
-                IfBusy::Skip
-            } else {
-                IfBusy::Queue
-            }),
+            if_busy: self.if_busy.unwrap_or(default_if_busy),
             late_ms: within("late_ms", self.late_ms.unwrap_or(DAY_MS), 1_000..=KEPT_MS)?,
             spread_ms: within("spread_ms", self.spread_ms.unwrap_or(0), 0..=DAY_MS)?,
             conversation: self.conversation.flatten(),
@@ -136,27 +138,29 @@ impl ScheduleRequest {
         Ok((definition, task.map_err(|refusal| refusal.below("task"))?))
     }
 
-    /// Rejects or corrects a timing that earlier releases misread. Call it before [`Self::read`]. If that timing is the
-    /// `stored` one, it keeps its meaning, because programs declare their schedules at every start. Returns warnings.
+    /// Rejects or corrects a timing that earlier releases misinterpreted, and returns warnings.
+    /// Call this before [`Self::read`]. A timing that equals the `stored` one keeps its old
+    /// meaning, because programs declare their schedules again at every start.
     pub fn reconcile(
         &mut self,
         stored: Option<&Timing>,
         now: Timestamp,
     ) -> Result<Vec<String>, Refusal> {
-        let is_stored = stored == Some(&self.timing(now)?);
+        let is_unchanged = stored == Some(&self.timing(now)?);
         let zone = self.zone()?;
         let has_zone = !matches!(zone.iana_name(), Some("UTC" | "Etc/UTC"));
         let mut warnings = Vec::new();
         let mut problem = None;
+
         if let Some(expression) = &mut self.cron {
             let cron = Cron::read(expression, zone)?;
             problem = cron.check_steps().err();
             match cron.with_both_day_fields() {
-                Some(both) if is_stored => warnings.push(format!(
+                Some(corrected) if is_unchanged => warnings.push(format!(
                     "The existing schedule still runs when either the day of the month or the day of the week matches. To \
-                     require both, change the cron expression to {both}"
+                     require both, change the cron expression to {corrected}"
                 )),
-                Some(both) => *expression = both,
+                Some(corrected) => *expression = corrected,
                 None => {}
             }
         } else if has_zone && self.every_ms.is_some() {
@@ -171,7 +175,7 @@ impl ScheduleRequest {
         }
 
         match problem {
-            Some(problem) if is_stored => warnings.push(format!(
+            Some(problem) if is_unchanged => warnings.push(format!(
                 "The existing schedule still runs as before. However, it uses a setting that is not allowed \
                  for new schedules. {}",
                 problem.sentence()
@@ -199,11 +203,8 @@ impl ScheduleRequest {
             ));
         }
 
-        Ok(Some(now.plus_ms(within(
-            "latest_ms",
-            ms,
-            0..=TEN_YEARS_MS,
-        )?)))
+        let latest_ms = within("latest_ms", ms, 0..=TEN_YEARS_MS)?;
+        Ok(Some(now.plus_ms(latest_ms)))
     }
 
     fn timing(&self, now: Timestamp) -> Result<Timing, Refusal> {
@@ -211,8 +212,8 @@ impl ScheduleRequest {
         match (&self.cron, self.every_ms, &self.at, self.after_ms) {
             (Some(expression), None, None, None) => {
                 let time_zone = zone.iana_name().unwrap_or("UTC").to_owned();
-                let first = Cron::read(expression, zone)?.next_after(now);
-                first.ok_or_else(|| invalid("cron", "the expression never matches, because the specified day does not exist in the specified months"))?;
+                let first_run = Cron::read(expression, zone)?.next_after(now);
+                first_run.ok_or_else(|| invalid("cron", "the expression never matches, because the specified day does not exist in the specified months"))?;
                 Ok(Timing::Cron {
                     expression: expression.trim().to_owned(),
                     time_zone,
@@ -222,7 +223,7 @@ impl ScheduleRequest {
                 within("every_ms", ms, 1_000..=TEN_YEARS_MS).map(Timing::EveryMs)
             }
             (None, None, Some(time), None) => {
-                let on_clock = || {
+                let parse_local_time = || {
                     let time: jiff::civil::DateTime =
                         self.time_zone.as_ref().and(time.trim().parse().ok())?;
                     Some(Timestamp::from_unix_ms(
@@ -232,14 +233,13 @@ impl ScheduleRequest {
 
                 let message = "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 if you also set \
                      `time_zone`";
-                let time = Timestamp::parse(time.trim()).ok().or_else(on_clock);
+                let time = Timestamp::parse(time.trim()).ok().or_else(parse_local_time);
                 time.map(Timing::At).ok_or_else(|| invalid("at", message))
             }
-            (None, None, None, Some(ms)) => Ok(Timing::At(now.plus_ms(within(
-                "after_ms",
-                ms,
-                0..=TEN_YEARS_MS,
-            )?))),
+            (None, None, None, Some(ms)) => {
+                let after_ms = within("after_ms", ms, 0..=TEN_YEARS_MS)?;
+                Ok(Timing::At(now.plus_ms(after_ms)))
+            }
             _ => Err(Refusal::invalid(
                 "a schedule must set exactly one of `cron`, `every_ms`, `at` and `after_ms`",
             )),
@@ -248,7 +248,8 @@ impl ScheduleRequest {
 }
 
 impl Definition {
-    /// What stands for a stored definition that cannot be read. Its one run is refused, which shows the damage.
+    /// Returns the placeholder for a stored definition that cannot be parsed. Its only run fails
+    /// with an error, which makes the damage visible to the owner.
     #[must_use]
     pub fn damaged() -> Self {
         Self {
@@ -263,7 +264,7 @@ impl Definition {
         }
     }
 
-    /// The request for a run's task, without its end user.
+    /// Parses and validates the request for a run's task. The end user is not filled in.
     pub fn task(&self) -> Result<TaskRequest, Refusal> {
         if self.task == Json::null() {
             return Err(Refusal::invalid(

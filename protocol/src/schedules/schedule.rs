@@ -1,4 +1,5 @@
-//! A schedule's record, and how declaring, pausing and the passing of time change it.
+//! The stored record of a schedule, and how it changes when the schedule is declared again, is
+//! paused or becomes due.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +19,13 @@ const RUNS_MAX: usize = 10;
 #[serde(rename_all = "snake_case")]
 #[schema(as = ScheduleOutcome)]
 pub enum Outcome {
-    /// It has a task.
+    /// The run created a task.
     Started,
-    /// The task of the last run had not ended.
+    /// The previous run's task had not ended.
     Skipped,
-    /// It was too late, or a newer time had come.
+    /// The run was too late, or a later run was already due.
     Missed,
-    /// Its task was refused, as at a quota.
+    /// The run's task was rejected, for example because of a quota.
     Refused,
 }
 
@@ -69,19 +70,20 @@ pub struct Schedule {
     pub owner: ConversationOwner,
     pub name: String,
     pub definition: Definition,
-    /// Its next time, before the spread is added.
+    /// The next run time, without the offset that `spread_ms` adds.
     pub next: Option<Timestamp>,
     pub is_paused: bool,
-    /// The newest first.
+    /// The most recent runs, newest first.
     pub runs: Vec<Run>,
-    /// The task of its last run that has one.
+    /// The most recent task that the schedule has created.
     pub last_task: Option<TaskId>,
-    /// Raised by each change. It begins at the time, so that a deleted schedule's versions do not come again.
+    /// Increases with each change. The first version is derived from the creation time, so a
+    /// schedule that is deleted and recreated never reuses a version.
     pub version: i64,
     pub updated_at: Timestamp,
 }
 
-/// An id follows from owner and name.
+/// Derives a schedule's id from its owner and name. Fails if the name is invalid.
 pub fn schedule_id(owner: &ConversationOwner, name: &str) -> Result<ScheduleId, Refusal> {
     check_name(name)?;
     Ok(ScheduleId::from_bytes(id_of(&[
@@ -117,7 +119,8 @@ impl Schedule {
             definition,
         };
 
-        // The answer to the request shows that a time is long past.
+        // A run that is already too late is recorded as missed now, so that the client sees this in
+        // the response.
         if schedule
             .next_due_at()
             .is_some_and(|due_at| schedule.is_too_late(due_at, now))
@@ -135,6 +138,7 @@ impl Schedule {
             .ok()
     }
 
+    /// Returns this schedule's fixed offset within `spread_ms`, which is derived from its id.
     fn delay_ms(&self) -> i64 {
         let hash = self
             .id
@@ -154,11 +158,13 @@ impl Schedule {
         now.ms_since(due_at) > self.definition.late_ms
     }
 
-    /// When a node has to look at it: to run it, or to delete it if it has no time left.
+    /// Returns when a node must next process the schedule: to run it, or to delete it if it has no
+    /// runs left.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         match self.next_due_at() {
-            Some(due_at) => Some(due_at).filter(|_| !self.is_paused),
+            Some(_) if self.is_paused => None,
+            Some(due_at) => Some(due_at),
             None => Some(self.updated_at.plus_ms(KEPT_MS)),
         }
     }
@@ -168,21 +174,23 @@ impl Schedule {
         self.next.is_none() && self.due_at().is_some_and(|due_at| due_at <= now)
     }
 
-    /// None while it is paused.
+    /// Returns the upcoming run times. There are none while the schedule is paused.
     pub fn next_times(&self) -> impl Iterator<Item = Timestamp> {
-        let first = self.next.filter(|_| !self.is_paused);
+        let first = if self.is_paused { None } else { self.next };
         let times = std::iter::successors(first, |last| {
             self.definition.timing.next_after(*last, *last)
         });
         times.map(|time| time.plus_ms(self.delay_ms()))
     }
 
-    /// The latest time of a debounced run that has not started yet. A paused schedule has none.
+    /// Returns the time beyond which a debounced run (one that each new declaration postpones)
+    /// cannot be postponed. Returns `None` if the run has started or the schedule is paused.
     #[must_use]
     pub fn latest_at(&self) -> Option<Timestamp> {
-        self.definition
-            .latest_at
-            .filter(|_| self.next.is_some() && !self.is_paused)
+        if self.next.is_none() || self.is_paused {
+            return None;
+        }
+        self.definition.latest_at
     }
 
     /// Whether a debounced run has reached its latest time without starting.
@@ -192,7 +200,8 @@ impl Schedule {
             .is_some_and(|latest| latest.plus_ms(self.delay_ms()) <= now)
     }
 
-    /// Takes over a new declaration, and returns whether anything has changed. The same timing keeps its next time.
+    /// Applies a new declaration, and returns whether anything has changed. If the timing is
+    /// unchanged, so is the next run time.
     pub fn redeclare(&mut self, declared: &Self) -> bool {
         if self.definition == declared.definition {
             return false;
@@ -201,18 +210,19 @@ impl Schedule {
         let latest_at = self
             .latest_at()
             .zip(declared.latest_at())
-            .map(|(first, new)| first.min(new));
+            .map(|(current, new)| current.min(new));
         if self.definition.timing != declared.definition.timing {
             self.next = declared.next;
-            declared
-                .runs
-                .iter()
-                .for_each(|missed| self.note(missed.clone(), declared.updated_at));
+            for missed_run in &declared.runs {
+                self.note(missed_run.clone(), declared.updated_at);
+            }
         }
 
         self.definition = declared.definition.clone();
-        if let Some((latest_at, wanted)) = latest_at.zip(declared.next) {
-            let time = wanted.min(latest_at);
+        if let Some(latest_at) = latest_at
+            && let Some(requested_time) = declared.next
+        {
+            let time = requested_time.min(latest_at);
             self.next = Some(time);
             self.definition.timing = Timing::At(time);
             self.definition.latest_at = Some(latest_at);
@@ -222,7 +232,8 @@ impl Schedule {
         true
     }
 
-    /// A repeating schedule does not make up for the times of its pause.
+    /// Pauses or resumes the schedule. A repeating schedule skips the runs that were due during the
+    /// pause.
     pub fn set_paused(&mut self, is_paused: bool, now: Timestamp) {
         let timing = &self.definition.timing;
         if self.is_paused && !is_paused && timing.repeats() {
@@ -240,23 +251,29 @@ impl Schedule {
         self.updated_at = now;
     }
 
-    /// Moves past all times that have come, and returns the one that is to run.
+    /// Advances past all run times that are due, and returns the one to run now, if any. The others
+    /// are recorded as missed.
     pub fn advance(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let delay_ms = self.delay_ms();
-        let until = now.plus_ms(-delay_ms);
-        let first = self.next.filter(|next| *next <= until && !self.is_paused)?;
-        let newest = self.definition.timing.newest(first, until);
-        self.next = self.definition.timing.next_after(newest, first);
+        let offset_ms = self.delay_ms();
+        let until = now.plus_ms(-offset_ms);
+        if self.is_paused {
+            return None;
+        }
+
+        let first_due = self.next.filter(|next| *next <= until)?;
+        let last_due = self.definition.timing.newest(first_due, until);
+        self.next = self.definition.timing.next_after(last_due, first_due);
         self.updated_at = now;
-        if first < newest {
+
+        if first_due < last_due {
             let reason = "a newer time had come, so all times until that one were left out";
             self.note(
-                Run::without_task(first.plus_ms(delay_ms), Outcome::Missed, reason),
+                Run::without_task(first_due.plus_ms(offset_ms), Outcome::Missed, reason),
                 now,
             );
         }
 
-        let due_at = newest.plus_ms(delay_ms);
+        let due_at = last_due.plus_ms(offset_ms);
         if self.is_too_late(due_at, now) {
             self.note(
                 Run::without_task(

@@ -1,4 +1,4 @@
-//! The times of a schedule.
+//! Calculates the run times of a schedule.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ impl Timing {
         !matches!(self, Self::At(_))
     }
 
-    /// The first time of a schedule that is declared now.
+    /// Returns the first run time of a schedule that is declared now.
     pub(super) fn first(&self, now: Timestamp) -> Option<Timestamp> {
         if let Self::At(time) = self {
             Some(*time)
@@ -32,9 +32,9 @@ impl Timing {
         }
     }
 
-    /// The first time after `after`. `known` is any one of the times, from which an interval
-    /// counts.
-    pub(super) fn next_after(&self, after: Timestamp, known: Timestamp) -> Option<Timestamp> {
+    /// Returns the first run time after `after`. `anchor` is any known run time, from which fixed
+    /// intervals are measured.
+    pub(super) fn next_after(&self, after: Timestamp, anchor: Timestamp) -> Option<Timestamp> {
         match self {
             Self::Cron {
                 expression,
@@ -43,23 +43,28 @@ impl Timing {
                 .ok()?
                 .next_after(after),
             Self::EveryMs(ms) => {
-                Some(known.plus_ms((after.ms_since(known).checked_div_euclid(*ms)? + 1) * ms))
+                let elapsed_intervals = after.ms_since(anchor).checked_div_euclid(*ms)?;
+                Some(anchor.plus_ms((elapsed_intervals + 1) * ms))
             }
             Self::At(time) => Some(*time).filter(|time| *time > after),
         }
     }
 
-    /// The newest time from `first` until `until`. It bisects, since an outage may have millions.
+    /// Returns the last run time between `first` and `until`. It uses binary search, because
+    /// millions of run times can pass during an outage.
     pub(super) fn newest(&self, first: Timestamp, until: Timestamp) -> Timestamp {
         let next = |after| self.next_after(after, first).filter(|time| *time <= until);
         let mut newest = first;
-        let mut bound = until;
+        let mut upper_bound = until;
         while let Some(later) = next(newest) {
-            let middle = later.plus_ms(bound.ms_since(later) / 2);
-            newest = next(middle).unwrap_or_else(|| {
-                bound = middle;
-                later
-            });
+            let middle = later.plus_ms(upper_bound.ms_since(later) / 2);
+            match next(middle) {
+                Some(time) => newest = time,
+                None => {
+                    newest = later;
+                    upper_bound = middle;
+                }
+            }
         }
 
         newest

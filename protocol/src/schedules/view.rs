@@ -72,7 +72,10 @@ impl Schedule {
             Timing::Cron {
                 expression,
                 time_zone,
-            } => (view.cron, view.time_zone) = (Some(expression), Some(time_zone)),
+            } => {
+                view.cron = Some(expression);
+                view.time_zone = Some(time_zone);
+            }
             Timing::EveryMs(ms) => view.every_ms = Some(ms),
             Timing::At(time) => view.at = Some(time),
         }

@@ -1,8 +1,8 @@
-//! Decides whether budgets have room for prices.
+//! Checks that the prices of tasks stay within the budgets that limit payments.
 //!
-//! A price counts against the budget of its own task, and against those of all ancestors with the
-//! same owner. A task and its retries form a *family*, which has one sum. Each of them compares
-//! that sum with its own limit.
+//! A price counts against the budget of its own task, and against the budgets of all ancestors that
+//! have the same owner. A task and its retries form a *family*, which shares one total of payments.
+//! Each task of the family compares that total with its own limit.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,7 +13,7 @@ use crate::tasks::position::owner_of;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::PAID;
 
-/// A task that has a limit on prices.
+/// A task whose budget limits payments.
 #[derive(Clone, Copy, Debug)]
 pub struct Payer {
     /// The id of the family's first task.
@@ -24,7 +24,8 @@ pub struct Payer {
 #[derive(Debug, Default)]
 pub struct PaidBudgets {
     pub payers: HashMap<TaskId, Payer>,
-    /// By family: the prices that are held or were paid, in millionths.
+    /// The total of each family in millionths, which includes prices that are in escrow or have
+    /// been paid.
     pub sums: BTreeMap<TaskId, i64>,
 }
 
@@ -32,34 +33,33 @@ fn price_of(task: &Task) -> i64 {
     task.payment.price.unwrap_or_default().micros()
 }
 
-/// The tasks whose budgets may count this task's price.
+/// Returns the tasks whose budgets may count this task's price.
 pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
-    let record = task.queue.as_ref().filter(|_| task.payment.is_priced());
+    let record = if task.payment.is_priced() {
+        task.queue.as_ref()
+    } else {
+        None
+    };
     record.into_iter().flat_map(|record| {
-        record
-            .links
-            .ancestors
-            .iter()
-            .copied()
-            .chain(task.paid_limit().map(|_| task.id))
+        let own_id = task.paid_limit().map(|_| task.id);
+        record.links.ancestors.iter().copied().chain(own_id)
     })
 }
 
-/// The task whose family a new task joins.
+/// If this task is a retry with a limit on payments, returns the retried task, whose family it
+/// joins.
 #[must_use]
 pub fn continued_payer(task: &Task) -> Option<TaskId> {
-    task.queue
-        .as_ref()?
-        .retry_of
-        .filter(|_| task.paid_limit().is_some())
+    task.paid_limit()?;
+    task.queue.as_ref()?.retry_of
 }
 
 impl PaidBudgets {
-    /// The tasks whose budgets count this task's price, each with its family.
+    /// Returns pairs of task id and family id for the tasks whose budgets count this task's price.
     #[must_use]
     pub fn covering(&self, task: &Task) -> Vec<(TaskId, TaskId)> {
-        let known = possible_payers(task).filter_map(|id| Some((id, self.payers.get(&id)?)));
-        known
+        let payers = possible_payers(task).filter_map(|id| Some((id, self.payers.get(&id)?)));
+        payers
             .filter(|(_, payer)| payer.owner == owner_of(task))
             .map(|(id, payer)| (id, payer.family))
             .collect()
@@ -68,8 +68,8 @@ impl PaidBudgets {
     /// Adds a new task's budget, and counts its price.
     pub fn add(&mut self, task: &Task) {
         if task.paid_limit().is_some() {
-            let continued = continued_payer(task).and_then(|old| self.payers.get(&old));
-            let family = continued.map_or(task.id, |old| old.family);
+            let retried_payer = continued_payer(task).and_then(|old| self.payers.get(&old));
+            let family = retried_payer.map_or(task.id, |old| old.family);
             self.payers.insert(
                 task.id,
                 Payer {
@@ -95,8 +95,8 @@ impl PaidBudgets {
         }
     }
 
-    /// One of these tasks whose limit is exceeded. A budget that fails comes first, since no grant
-    /// elsewhere could help.
+    /// Returns one of these tasks whose limit is exceeded. A budget that fails its task is
+    /// preferred over one that waits, because raising another budget would not help.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
         let sum = |task: &Task| self.sums.get(&self.payers.get(&task.id)?.family).copied();
@@ -107,7 +107,7 @@ impl PaidBudgets {
     }
 }
 
-/// The error for a task whose price does not fit the budget of `payer`.
+/// Returns the error for a task whose price would exceed the budget of `payer`.
 #[must_use]
 pub fn over_budget(task: &Task, payer: &Task) -> Refusal {
     let limit = payer

@@ -1,4 +1,8 @@
-//! A worker's report or request of amounts, and the decision about it.
+//! Decides about a worker's usage report. The worker either reports amounts that a task has used,
+//! such as tokens, or tries to *acquire* amounts before using them.
+//!
+//! The amounts count against the limit counters of the owner's rules, and against the budget of the
+//! task's *tree*, which consists of a root task and its descendants.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +19,10 @@ use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::budget::Asked;
 
 const STEP_CHARS_MAX: usize = 200;
-/// Just long enough for the libraries to park the task. A batch then holds it until the rule has room.
+/// The wait that a worker is given when a rule's limit is exhausted. It is just long enough for the
+/// libraries to release the task, which then stays queued until the rule has capacity.
 pub const UNTIL_HELD_MS: i64 = 2_500;
-/// A worker asks again so soon, in case the rule has changed.
+/// The longest wait before a worker has to try again. Waits are capped because the rule may change.
 const WAIT_MS_MAX: i64 = 60_000;
 
 /// Amounts that a task has used, or is about to use.
@@ -36,7 +41,8 @@ pub struct UsageReport {
     /// Identifies a waiting request, so that it keeps its queue position if a later attempt repeats it with a different
     /// `id`.
     pub ticket: Option<String>,
-    /// The worker's user, or the worker if it has none, unless that is the client's too. The report then counts for this owner.
+    /// Set if the worker has a different owner than the task's client. The value is the id of the
+    /// worker's user, or of its agent if there is no user. The report then counts for that owner.
     #[serde(skip)]
     #[schema(ignore)]
     pub foreign_owner: Option<[u8; 16]>,
@@ -51,21 +57,22 @@ pub struct UsageAnswer {
     pub is_spent: bool,
 }
 
-/// What the rules and the budget make of a report.
+/// The decision about a report.
 #[derive(Debug)]
 pub enum Verdict {
     Counted {
         is_spent: bool,
     },
+    /// The worker must try again after this many milliseconds.
     Wait(i64),
-    /// The budget of this root asks or waits.
+    /// The budget of this root task is spent, and the task must wait until the budget is raised.
     Stop(Box<Task>),
-    /// The task asks for a rule's budget, and waits meanwhile.
+    /// A rule's budget is spent. The task must ask the owner for more, and wait for the answer.
     Ask(Asked),
     Refused(Refusal),
 }
 
-/// An allowance for one of a task's meters.
+/// A limit on one of a task's meters, with the state of its counter.
 pub struct Metered<'a> {
     pub need: Need<'a>,
     pub state: AllowanceState,
@@ -81,20 +88,22 @@ impl Metered<'_> {
     }
 }
 
-/// The question that a task has to ask for a rule. It asks one at a time.
-fn ask(task: &Task, allowances: &mut [Metered<'_>], now: Timestamp) -> Option<Asked> {
-    let is_own = |asked: &Asked| asked.task == task.id;
-    let open = allowances
+/// Returns the question with which this task must ask the owner to raise a rule's budget, if any. A
+/// task asks only one such question at a time.
+fn ask(task: &Task, counters: &mut [Metered<'_>], now: Timestamp) -> Option<Asked> {
+    let is_own = |question: &Asked| question.task == task.id;
+    let open_question = counters
         .iter()
-        .find_map(|metered| metered.state.asked(now).filter(is_own));
-    open.or_else(|| {
-        allowances
+        .find_map(|counter| counter.state.asked(now).filter(is_own));
+    open_question.or_else(|| {
+        counters
             .iter_mut()
-            .find_map(|metered| metered.state.ask(task.id, now).filter(is_own))
+            .find_map(|counter| counter.state.ask(task.id, now).filter(is_own))
     })
 }
 
-/// The root whose budget covers a task, and what its tree has used of each of that budget's meters.
+/// The root task whose budget covers a task, and how much its tree has used of each meter in that
+/// budget.
 pub struct Tree {
     pub root: Task,
     pub used: Amounts,
@@ -108,10 +117,15 @@ impl Tree {
     }
 
     fn verdict(&self) -> Option<Verdict> {
-        let (budget, waits) = self.root.budget().filter(|_| self.is_spent())?;
+        if !self.is_spent() {
+            return None;
+        }
+
+        let (budget, waits) = self.root.budget()?;
         if self.root.waits_if_spent() {
             return Some(Verdict::Stop(Box::new(self.root.clone())));
         }
+
         let message = format!("the budget ({}) is spent", budget.total(waits));
         Some(Verdict::Refused(Refusal::saying(
             ErrorCode::BudgetSpent,
@@ -133,24 +147,25 @@ impl UsageReport {
         self.acquire == Some(true)
     }
 
-    /// A worker that has lost its claim may still report what it has paid for, but acquires nothing.
+    /// Checks that the agent may send this report. A worker that has lost its claim may still
+    /// report what it has already used, but may not acquire more.
     pub fn check_worker(&self, task: &Task, agent: AgentId) -> Result<(), Refusal> {
         if task.provider == agent && !task.status.is_final() {
             return Ok(());
         }
 
-        if task.provider != agent
-            && !task
+        let has_worked_on_task = task.provider == agent
+            || task
                 .queue
                 .as_ref()
-                .is_some_and(|record| record.workers.contains(&agent))
-        {
-            return Err(if task.client == agent {
+                .is_some_and(|record| record.workers.contains(&agent));
+        if !has_worked_on_task {
+            let code = if task.client == agent {
                 ErrorCode::Forbidden
             } else {
                 ErrorCode::NotFound
-            }
-            .into());
+            };
+            return Err(code.into());
         }
 
         if self.is_acquiring() {
@@ -163,109 +178,131 @@ impl UsageReport {
         Ok(())
     }
 
-    /// The task whose budget the report counts against. Another owner's worker spends none after its claim has ended. Nor
-    /// does it spend an inherited budget if it works for a price, which is then all that the task costs its buyer.
+    /// Returns the task whose budget this report counts against. Another owner's worker cannot
+    /// spend a budget after its claim has ended. If that worker is paid a price, it cannot spend an
+    /// ancestor's budget either, because the price is all that the buyer pays.
     #[must_use]
     pub fn budget_root(&self, task: &Task, agent: AgentId) -> Option<TaskId> {
         let root = task.budget_root()?;
-        let holds_task = task.provider == agent && !task.status.is_final();
-        let may_spend = holds_task && (root == task.id || !task.payment.is_priced());
+        let has_claim = task.provider == agent && !task.status.is_final();
+        let may_spend = has_claim && (root == task.id || !task.payment.is_priced());
         (self.foreign_owner.is_none() || may_spend).then_some(root)
     }
 
-    /// Decides, and changes the allowances and the tree accordingly. `is_known`: the store has counted this id.
+    /// Decides about the report, and updates the counters and the tree accordingly. `is_duplicate`
+    /// says that the store has already counted a report with this id.
     pub fn decide(
         &self,
         task: &Task,
-        is_known: bool,
-        allowances: &mut [Metered<'_>],
+        is_duplicate: bool,
+        counters: &mut [Metered<'_>],
         mut tree: Option<&mut Tree>,
         now: Timestamp,
     ) -> Verdict {
-        if self.is_acquiring() && !is_known {
-            let ticket = id_of(&[
-                task.id.as_bytes(),
-                self.ticket.as_ref().unwrap_or(&self.id).as_bytes(),
-            ]);
-            let party = allowances.first().and_then(|metered| metered.need.party);
+        if self.is_acquiring() && !is_duplicate {
+            let ticket_name = self.ticket.as_ref().unwrap_or(&self.id);
+            let ticket_hash = id_of(&[task.id.as_bytes(), ticket_name.as_bytes()]);
+            let party = counters.first().and_then(|counter| counter.need.party);
             let ticket = Ticket {
-                number: u128::from_be_bytes(ticket) as u32,
+                number: u128::from_be_bytes(ticket_hash) as u32,
                 task: task.id,
                 party,
             };
 
-            // The rules come first, so that nobody is asked for a yes that could not help.
-            let stop = match self.wait_for_rules(ticket, allowances, now) {
+            // The rules are checked first, so that nobody is asked to raise the tree's budget while
+            // a rule would block the task anyway.
+            let blocking_verdict = match self.wait_for_rules(ticket, counters, now) {
                 Some(wait @ Verdict::Wait(_)) => {
-                    ask(task, allowances, now).map(Verdict::Ask).or(Some(wait))
+                    ask(task, counters, now).map(Verdict::Ask).or(Some(wait))
                 }
                 other => other.or_else(|| tree.as_ref()?.verdict()),
             };
-            if let Some(verdict) = stop {
+            if let Some(verdict) = blocking_verdict {
                 return verdict;
             }
         }
 
-        for (meter, micros) in self.amounts.iter().filter(|_| !is_known) {
-            for metered in allowances
-                .iter_mut()
-                .filter(|metered| metered.need.meter == meter)
-            {
-                let Some(cap) = metered.cap() else { continue };
-                let at = now.plus_ms(if self.is_acquiring() {
-                    cap.period.margin_ms()
-                } else {
-                    0
-                });
-                metered.state.window.add(micros, at, cap.period, now);
-            }
-
-            if let Some(tree) = tree.as_mut().filter(|tree| tree.used.get(meter).is_some()) {
-                tree.used.add(meter.to_owned(), micros);
-            }
+        if !is_duplicate {
+            self.count_amounts(counters, tree.as_deref_mut(), now);
         }
 
-        let is_spent = allowances.iter().any(|metered| metered.state.is_spent(now));
+        let is_spent = counters.iter().any(|counter| counter.state.is_spent(now));
         Verdict::Counted {
             is_spent: is_spent || tree.is_some_and(|tree| tree.is_spent()),
         }
     }
 
-    /// A request keeps a place only where it waits longest. Elsewhere it would keep others from room that it cannot use.
+    /// Adds the report's amounts to the counters and to the tree.
+    fn count_amounts(
+        &self,
+        counters: &mut [Metered<'_>],
+        mut tree: Option<&mut Tree>,
+        now: Timestamp,
+    ) {
+        for (meter, micros) in self.amounts.iter() {
+            for counter in counters
+                .iter_mut()
+                .filter(|counter| counter.need.meter == meter)
+            {
+                let Some(cap) = counter.cap() else { continue };
+                let margin_ms = if self.is_acquiring() {
+                    cap.period.margin_ms()
+                } else {
+                    0
+                };
+                counter
+                    .state
+                    .window
+                    .add(micros, now.plus_ms(margin_ms), cap.period, now);
+            }
+
+            if let Some(tree) = &mut tree
+                && tree.used.get(meter).is_some()
+            {
+                tree.used.add(meter.to_owned(), micros);
+            }
+        }
+    }
+
+    /// Returns the verdict if a rule delays or rejects an `acquire` request. The request is queued only at
+    /// the counter where it waits longest. At other counters, it would block capacity that it cannot use
+    /// yet.
     fn wait_for_rules(
         &self,
         ticket: Ticket,
-        allowances: &mut [Metered<'_>],
+        counters: &mut [Metered<'_>],
         now: Timestamp,
     ) -> Option<Verdict> {
-        let mut longest: Option<(i64, usize, i64)> = None;
-        for (place, metered) in allowances.iter().enumerate() {
-            let (Metered { need, state }, Some(cap)) = (metered, metered.cap()) else {
+        // The longest wait so far, as (milliseconds, index of the counter, requested amount).
+        let mut longest_wait: Option<(i64, usize, i64)> = None;
+        for (index, counter) in counters.iter().enumerate() {
+            let (Metered { need: limit, state }, Some(cap)) = (counter, counter.cap()) else {
                 continue;
             };
 
-            // A budget that asks stops nothing before it is spent, since nobody would be asked.
-            let wanted = self
-                .amounts
-                .get(need.meter)
-                .filter(|_| !cap.asks)
-                .unwrap_or(0);
-            let opens_at = state.opens_for(ticket, wanted, cap, now);
-            if cap.fails && (opens_at.is_some() || wanted > cap.max) {
+            // A budget that asks for approval blocks requests only once it is spent. Before that,
+            // no question would be asked, so a blocked request could not be approved.
+            let requested = if cap.asks {
+                0
+            } else {
+                self.amounts.get(limit.meter).unwrap_or(0)
+            };
+            let available_at = state.opens_for(ticket, requested, cap, now);
+            if cap.fails && (available_at.is_some() || requested > cap.max) {
                 let message = format!(
                     "the rule '{}' has reached its limit for {}",
-                    need.name, need.meter
+                    limit.name, limit.meter
                 );
                 return Some(Verdict::Refused(
-                    Refusal::saying(ErrorCode::BudgetSpent, message).with("rule", need.name),
+                    Refusal::saying(ErrorCode::BudgetSpent, message).with("rule", limit.name),
                 ));
             }
 
-            if wanted > cap.max && cap.max > 0 {
+            if requested > cap.max && cap.max > 0 {
                 let message = format!(
                     "the requested `{}` amount exceeds the total limit of the rule '{}'. Request less, or \
                      raise the rule's limit",
-                    need.meter, need.name
+                    limit.meter, limit.name
                 );
                 return Some(Verdict::Refused(Refusal::field(
                     ErrorCode::InvalidPayload,
@@ -274,16 +311,18 @@ impl UsageReport {
                 )));
             }
 
-            longest = longest.max(opens_at.map(|at| (at.ms_since(now).max(1), place, wanted)));
+            longest_wait = longest_wait
+                .max(available_at.map(|at| (at.ms_since(now).max(1), index, requested)));
         }
 
         let mut verdict = None;
-        for (place, Metered { state, .. }) in allowances.iter_mut().enumerate() {
-            match longest.filter(|(_, blocking, _)| *blocking == place) {
-                Some((ms, _, wanted)) => {
-                    // A batch holds a task only for its client's rules.
-                    let will_be_held = state.is_spent(now) && self.foreign_owner.is_none();
-                    let ms = ms.min(if will_be_held {
+        for (index, Metered { state, .. }) in counters.iter_mut().enumerate() {
+            match longest_wait.filter(|(_, blocking_index, _)| *blocking_index == index) {
+                Some((wait_ms, _, requested)) => {
+                    // The queue delays a task only for its client's rules, and not for the rules of
+                    // the worker's owner.
+                    let will_stay_queued = state.is_spent(now) && self.foreign_owner.is_none();
+                    let wait_ms = wait_ms.min(if will_stay_queued {
                         UNTIL_HELD_MS
                     } else {
                         WAIT_MS_MAX
@@ -291,11 +330,11 @@ impl UsageReport {
                     state.line.join(
                         &mut state.ticket_owners,
                         ticket,
-                        wanted,
-                        now.plus_ms(ms),
+                        requested,
+                        now.plus_ms(wait_ms),
                         now,
                     );
-                    verdict = Some(Verdict::Wait(ms));
+                    verdict = Some(Verdict::Wait(wait_ms));
                 }
                 None => state.line.leave(&mut state.ticket_owners, ticket, now),
             }

@@ -1,4 +1,4 @@
-//! Sums of usage, for a task and for an owner.
+//! Usage totals for a task or an owner, as the API returns them.
 
 use std::collections::BTreeMap;
 
@@ -41,10 +41,11 @@ impl Interval {
     }
 }
 
-/// Which usage to add up, and by what.
+/// Selects the usage to add up, and how to group it.
 #[derive(Clone, Debug)]
 pub struct UsageQuery {
-    /// Its times are those of the usage, not of the tasks.
+    /// The time range in this selection refers to when the usage occurred, and not to when the
+    /// tasks were created.
     pub selection: Selection,
     pub per: Option<String>,
     pub every: Option<Interval>,

@@ -1,4 +1,4 @@
-//! The store's part of the console's lists and figures.
+//! The queries behind the lists and statistics of the web console.
 
 use async_trait::async_trait;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
@@ -13,17 +13,17 @@ use super::{Page, PageRequest, StoreResult};
 pub struct AdminQuery {
     pub filter: Filter,
     pub page: PageRequest,
-    /// A task that has been pending since before this is stuck.
+    /// A task that has been pending since before this time counts as stuck.
     pub stuck_before: Timestamp,
     pub now: Timestamp,
     /// The connected agents, if the filter's status is `online` or `offline`.
     pub online: Vec<AgentId>,
 }
 
-/// Where a `user` is optional, none means the operator, who sees everything.
+/// In these methods, a `user` of `None` means the operator, who sees everything.
 #[async_trait]
 pub trait AdminStore: Send + Sync + 'static {
-    /// Does not fill in agent names or online status.
+    /// Reads one page of a list. Agent names and online status are not filled in.
     async fn admin_list(&self, list: StoredList, query: AdminQuery)
     -> StoreResult<Page<StoredRow>>;
     async fn backlog(
@@ -32,16 +32,17 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog>;
-    /// The queues with stuck tasks, or with waiting tasks and no running one. Owners share the
-    /// `limit` equally.
+    /// Lists the queues that have stuck tasks, or that have waiting tasks but no running task. The
+    /// `limit` is divided equally among owners.
     async fn troubled_queues(
         &self,
         stuck_before: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<QueueLoad>>;
-    /// Up to `limit` capabilities with queued tasks, and then as many of active agents with no
-    /// load. In each list, those of users come before those of the ownerless. A capability may be
-    /// in both, and in several spellings.
+    /// Lists up to `limit` capabilities that have queued tasks, followed by up to `limit`
+    /// capabilities of active agents, which are reported without load. In each part, users'
+    /// capabilities come before those of agents without an owner. A capability may appear in both
+    /// parts, and in several spellings.
     async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, Load)>>;
     /// Returns names only for agents that are public or belong to `user`.
     async fn agent_names(
@@ -49,11 +50,12 @@ pub trait AdminStore: Send + Sync + 'static {
         agents: Vec<AgentId>,
         user: Option<UserId>,
     ) -> StoreResult<Vec<AgentRef>>;
-    /// The names of the lists whose features nobody uses.
+    /// Returns the names of the console's lists that are empty because nobody uses their feature.
     async fn unused_lists(&self) -> StoreResult<Vec<&'static str>>;
     /// The ids of a user's agents and apps.
     async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>>;
-    /// `None` if there is no such instance, or its class is not this user's.
+    /// Reads an instance of a hosted agent. Returns `None` if the instance does not exist, or if
+    /// its class does not belong to this user.
     async fn instance_row(
         &self,
         key: Key,

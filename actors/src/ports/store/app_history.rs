@@ -1,4 +1,5 @@
-//! Storage of the message history of app channels.
+//! Storage of the message history of realtime channels. Each channel belongs to an app, and numbers
+//! its messages from 1.
 
 use async_trait::async_trait;
 use muster_protocol::base::json::Json;
@@ -11,14 +12,14 @@ use super::StoreResult;
 /// The range of a channel's retained messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelSpan {
-    /// The number of the latest message; 0 before the first.
+    /// The number of the latest message, or 0 if there has been none.
     pub last: u64,
     /// How many of the latest messages are retained.
     pub kept: u64,
 }
 
 impl ChannelSpan {
-    /// All messages after this number are retained.
+    /// Returns the number after which all messages are retained.
     #[must_use]
     pub const fn begins_behind(self) -> u64 {
         self.last - self.kept
@@ -35,15 +36,15 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         publications: Vec<Publication>,
         channels_max: usize,
     ) -> StoreResult<Vec<Option<Stored>>>;
-    /// The range of messages available under `retention`.
+    /// Returns the range of messages that is available under `retention`.
     async fn channel_span(
         &self,
         channel: ChannelId,
         retention: Retention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan>;
-    /// Messages with `after < number <= up_to`, in order, up to `count_max` and about `bytes_max`.
-    /// Returns at least one if any exists.
+    /// Returns the messages with `after < number <= up_to` in order, limited to `count_max`
+    /// messages and about `bytes_max` bytes. Returns at least one message if any exists.
     async fn channel_messages(
         &self,
         channel: ChannelId,
@@ -53,23 +54,24 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<(MessageStamp, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
-    /// Uses up one saved position of a subscription. If a peer's connections have left several,
-    /// returns the lowest and keeps it for the other connections, so that none loses a message.
+    /// Removes and returns one saved position of a subscription. If several connections of the same
+    /// client have saved positions, the lowest is returned. It also stays available for the other
+    /// connections, so that none of them misses a message.
     async fn take_position(&self, key: SubscriptionKey, now: Timestamp)
     -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }
 
-/// Names a subscription of a peer across its connections.
+/// Identifies one client's subscription across that client's connections.
 pub type SubscriptionKey = [u8; 16];
 
-/// Where a subscription stopped.
+/// The position at which a subscription stopped, so that it can be resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SavedPosition {
     pub key: SubscriptionKey,
     pub connection: u64,
-    /// The last seq that was sent.
+    /// The number of the last message that was sent.
     pub seq: u64,
     pub ends_at: Timestamp,
 }

@@ -25,14 +25,15 @@ pub trait AppStore: Send + Sync + 'static {
     async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App>;
     /// Lists apps oldest first, restricted to `owner` if given.
     async fn apps(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>>;
-    /// Updates an app and, if given, its peer agents. `Conflict`: the app changed since it was
-    /// read. `AlreadyExists`: an agent is bound to another app.
+    /// Updates an app and, if given, the agents that may connect to it. Fails with `Conflict` if
+    /// the app has changed since it was read, and with `AlreadyExists` if an agent belongs to
+    /// another app.
     async fn save_app(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()>;
-    /// The agents that are peers of an app.
+    /// Returns the agents that may connect to an app's realtime channels.
     async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>>;
     /// The app that an agent is bound to.
     async fn app_of_agent(&self, agent: AgentId) -> StoreResult<App>;
-    /// Deletes an app and revokes its keys. Returns their ids.
+    /// Deletes an app and revokes its keys. Returns the ids of the keys.
     async fn delete_app(&self, id: AppId, now: Timestamp) -> StoreResult<Vec<AppKeyId>>;
     /// Adds a key, unless the app already has `keys_max` live ones.
     async fn create_app_key(
@@ -41,7 +42,7 @@ pub trait AppStore: Send + Sync + 'static {
         made_by: Option<CredentialId>,
         keys_max: usize,
     ) -> StoreResult<()>;
-    /// `Suspended`: the app's owner is.
+    /// Reads a key and its app. Fails with `Suspended` if the app's owner is suspended.
     async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, App)>;
     /// Keys of an app, oldest first.
     async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>>;

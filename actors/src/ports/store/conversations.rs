@@ -1,4 +1,8 @@
-//! Storage of conversations. Batches add their turns.
+//! Storage of conversations. New turns are not written here, but by the queues' transactions.
+//!
+//! A *turn* is one task of a conversation. Editing a message starts a new branch, so the turns form
+//! a tree, and a turn's *path* is the chain of turns that leads to it. An *instruction* is a turn
+//! that no user wrote, such as a reminder.
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
@@ -23,7 +27,7 @@ pub struct HistoryRequest {
     pub task: TaskId,
     pub window: Window,
     pub page: PageRequest,
-    /// The page ends before the turn that would take it over this, unless that is its first.
+    /// The maximum size of the page. The first turn is included even if it is larger.
     pub bytes_max: usize,
     pub with_parts: bool,
 }
@@ -32,11 +36,12 @@ pub struct HistoryRequest {
 pub struct StoredTurn {
     pub task: Task,
     pub siblings: Vec<TaskId>,
-    /// The turn's folded output, which is stored some time after the turn has ended.
+    /// The turn's output, with its chunks merged into complete parts. It is stored some time after
+    /// the turn has ended.
     pub folded: Option<Folded>,
 }
 
-/// One of a turn's states, as one of its workers names it.
+/// Identifies a named state that a worker saves with a turn, for use in later turns.
 #[derive(Clone, Debug)]
 pub struct StateKey {
     pub task: TaskId,
@@ -44,18 +49,19 @@ pub struct StateKey {
     pub keeper: Keeper,
 }
 
-/// One step in erasing a conversation's turns and their descendants.
+/// The result of one step in erasing a conversation's turns and their descendants.
 #[derive(Clone, Debug, Default)]
 pub struct ErasedTasks {
     pub erased: Vec<TaskId>,
-    /// The open tasks, which must end first.
+    /// The tasks that are still open, and must end before they can be erased.
     pub open: Vec<TaskId>,
 }
 
 #[derive(Clone, Debug)]
 pub enum TurnRemoval {
     Removed,
-    /// The conversation is deleted instead, and has to be erased.
+    /// The turn was the only one left, so the conversation was marked as deleted instead. The
+    /// caller must erase it.
     WasLast,
     /// Nothing has changed, because these turns are open.
     Busy(Vec<TaskId>),
@@ -63,17 +69,18 @@ pub enum TurnRemoval {
 
 #[async_trait]
 pub trait ConversationStore: Send + Sync + 'static {
-    /// `None` if the conversation does not exist or is deleted.
+    /// Returns `None` if the conversation does not exist or has been deleted.
     async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>>;
-    /// Lists conversations by their last turns, newest first.
+    /// Lists an owner's conversations, starting with the one that has the most recent turn.
     async fn conversations(
         &self,
         owner: ConversationOwner,
         page: PageRequest,
     ) -> StoreResult<Page<Conversation>>;
 
-    /// Like [`Self::conversations`], for those that a search finds. It reads a bounded number of
-    /// titles, so a page may be short and still have a next one. `total` counts only the page.
+    /// Works like [`Self::conversations`], but lists only the conversations whose title matches.
+    /// One call reads a limited number of titles, so a short page may still be followed by another.
+    /// `total` counts only this page.
     async fn search_conversations(
         &self,
         owner: ConversationOwner,
@@ -86,46 +93,47 @@ pub trait ConversationStore: Send + Sync + 'static {
         patch: ConversationPatch,
         now: Timestamp,
     ) -> StoreResult<Result<Conversation, Refusal>>;
-    /// Newest first. `NotFound`: the task is no turn of the conversation, or the cursor or the
-    /// window's turn is not on its path.
+    /// Reads the turns on a path, newest first. Fails with `NotFound` if the task is not a turn of
+    /// the conversation, or if the cursor or the window refers to a turn that is not on the path.
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
-    /// The turn at which this turn's path begins.
+    /// Returns the first turn of this turn's path.
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId>;
-    /// The newest turn on this turn's path that is not an instruction, without its input. The
-    /// search ends after 400 turns.
+    /// Returns the newest turn on this turn's path that is not an instruction, without its input.
+    /// The search stops after 400 turns.
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
 
-    /// The turn that follows `turn` or one of its retries on the path to `head`, if the turns from
-    /// there on include one that nobody could send again: an instruction, or a turn that steering
-    /// messages became.
+    /// Returns the turn that follows `turn`, or one of its retries, on the path to `head`. The
+    /// result is `Some` only if the following turns include one that nobody could send again: an
+    /// instruction, or a turn that was created from steering messages.
     async fn first_follower(&self, turn: TaskId, head: Position) -> StoreResult<Option<TaskId>>;
-    /// The state of the nearest completed turn before this one that has any, and before it those
-    /// that it builds on.
+    /// Returns the state of the nearest earlier completed turn that has one. If that state builds
+    /// on older states, those come first in the list.
     async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;
-    /// Refused unless the keeper works on the turn, in this attempt.
+    /// Saves a turn's state. The inner result is an error unless the sender is working on the turn,
+    /// in this attempt.
     async fn keep_state(
         &self,
         key: StateKey,
         attempt: Option<u32>,
         state: StoredState,
     ) -> StoreResult<Result<(), Refusal>>;
-    /// The turn with the first of these names that any has.
+    /// Tries each of the names in order, and returns the first turn that is found.
     async fn find_turn(
         &self,
         id: ConversationId,
         names: Vec<TurnName>,
     ) -> StoreResult<Option<TurnEntry>>;
-    /// The changed turns, in the order of their last changes.
+    /// Lists the turns that have changed since `after_version`, in the order of their last changes.
     async fn turns_changed(
         &self,
         id: ConversationId,
         after_version: u64,
         limit: usize,
     ) -> StoreResult<Vec<TurnEntry>>;
-    /// Keeps the fold of an ended turn.
+    /// Stores the merged output of a turn that has ended.
     async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()>;
-    /// Conversations that are deleted but not erased, and those with neither an open turn nor a new
-    /// turn since `idle_since`.
+    /// Lists the conversations that are marked as deleted but are not yet erased, and those that
+    /// have no open turn and have had no new turn since `idle_since`.
     async fn conversations_to_delete(
         &self,
         idle_since: Timestamp,
@@ -133,21 +141,21 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<ConversationId>>;
     /// Marks the conversation as deleted.
     async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation>;
-    /// Likewise for those that have had no turn since `idle_since`, and are not in use. Returns
-    /// those that are marked now.
+    /// Marks these conversations as deleted, unless they are in use or have had a new turn since
+    /// `idle_since`. Returns the conversations that are now marked.
     async fn delete_idle_conversations(
         &self,
         ids: Vec<ConversationId>,
         idle_since: Timestamp,
     ) -> StoreResult<Vec<Conversation>>;
-    /// Erases some more of these deleted conversations. `None` once nothing is left but what it
-    /// skips.
+    /// Erases another part of these deleted conversations. Returns `None` when nothing is left,
+    /// apart from rows that were skipped because they are locked.
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,
         locks: Locks,
     ) -> StoreResult<Option<ErasedTasks>>;
-    /// Makes a turn a task of its own.
+    /// Detaches a turn from its conversation, so that it becomes an ordinary task.
     async fn remove_turn(
         &self,
         id: ConversationId,

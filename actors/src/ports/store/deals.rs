@@ -1,4 +1,5 @@
-//! Storage of what connects negotiations and votes to tasks. A *deal* is either of the two.
+//! Storage for the tasks that wait for a *deal*, which here means either a negotiation or a team
+//! vote.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, NegotiationId, TaskId, TeamId, VoteId};
@@ -24,7 +25,7 @@ impl Deal {
     }
 }
 
-/// A task that waits for a deal, which its worker's agent has opened.
+/// Records that a task waits for a deal that the task's own agent has started.
 #[derive(Clone, Copy, Debug)]
 pub struct DealWait {
     pub deal: Deal,
@@ -33,7 +34,8 @@ pub struct DealWait {
     pub ends_at: Timestamp,
 }
 
-/// A wait whose deal or task has changed, or whose deal should have ended by now.
+/// A wait that needs attention, because its deal or its task has changed, or because the deal
+/// should have ended by now.
 #[derive(Clone, Debug)]
 pub struct DueDealWait {
     pub wait: DealWait,
@@ -43,24 +45,25 @@ pub struct DueDealWait {
     pub has_task_ended: bool,
 }
 
-/// What is stored in the transaction that changes a deal.
+/// The extra writes for the transaction that changes a deal.
 #[derive(Clone, Debug, Default)]
 pub struct DealWrites {
     pub now: Timestamp,
-    /// The transaction fails unless the wait's agent works on its task.
+    /// A wait to add. The transaction fails unless the wait's agent is working on the wait's task.
     pub wait: Option<DealWait>,
-    /// The deals whose waiting tasks are to be woken, each with its result if it has ended.
+    /// The deals whose waiting tasks must be woken, each with its result if it has ended.
     pub news: Vec<(Deal, Option<Json>)>,
-    /// New tasks for trigger handlers.
+    /// The new tasks that run agents' handlers for an offer or a vote.
     pub tasks: Vec<Task>,
 }
 
 #[async_trait]
 pub trait DealStore: Send + Sync + 'static {
     async fn due_deal_waits(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<DueDealWait>>;
-    /// Does nothing if the wait's revision has changed.
+    /// Stores the result of a deal. Does nothing if the wait's revision has changed.
     async fn set_deal_result(&self, deal: Deal, revision: u64, result: Json) -> StoreResult<()>;
-    /// Sets when a wait is due next, or deletes it. Does nothing if its revision has changed.
+    /// Sets when a wait is due next, or deletes the wait if `due_at` is `None`. Does nothing if the
+    /// wait's revision has changed.
     async fn finish_deal_wait(
         &self,
         deal: Deal,

@@ -1,4 +1,5 @@
-//! Retention and erasure. Each call does a small part, and may be repeated.
+//! Deletes expired data, and erases the data of an account or an end user on request. Each call
+//! does a small part of the work, and is safe to repeat.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +16,18 @@ use super::StoreResult;
 
 /// The id of an agent or of a user.
 pub type AccountId = [u8; 16];
-/// A task's end and its id.
+/// A position in the list of ended tasks: a task's end time and its id.
 pub type ExpiryCursor = (Timestamp, TaskId);
 
-/// How many records of one kind a refusal names.
+/// The maximum number of records of one kind that an error lists as preventing an erasure.
 pub const NAMED_MAX: usize = 20;
 
-/// The account that an erasure removes.
+/// The account or end user whose data is erased.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     User(UserId),
     Agent(AgentId),
-    /// An external client of this agent.
+    /// An end user of this agent, identified by the value of `external_client`.
     EndUser(AgentId, String),
 }
 
@@ -40,16 +41,16 @@ impl Subject {
     }
 }
 
-/// Money that keeps an account from being erased.
+/// The money that prevents an account from being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unsettled {
-    /// By the id of an agent, or of the user.
+    /// The balances by agent id. A user's own balance is listed under the user's id.
     pub balances: BTreeMap<AgentId, Amount>,
     pub escrow: BTreeMap<TaskId, Amount>,
     pub payment_channels: Vec<PaymentChannelId>,
 }
 
-/// Tasks to erase with their descendants.
+/// Selects tasks to erase, together with their descendants.
 #[derive(Clone, Debug)]
 pub enum TaskSelection {
     One(TaskId),
@@ -64,9 +65,10 @@ pub struct DeletedTask {
     pub capability: SmolStr,
 }
 
+/// The result of one step in erasing tasks.
 #[derive(Clone, Debug)]
 pub enum TaskBatch {
-    /// Empty if this step only prepared the next.
+    /// These tasks were deleted. The list is empty if this step only prepared the next step.
     Deleted(Vec<DeletedTask>),
     /// These tasks have to end first.
     Open(Vec<TaskId>),
@@ -77,26 +79,28 @@ pub enum TaskBatch {
 #[derive(Clone, Debug)]
 pub struct ExpiredTasks {
     pub deleted: Vec<DeletedTask>,
-    /// Whether some had to stay, for their children, an open ancestor or a waiting webhook.
+    /// Whether some expired tasks could not be deleted yet, because of their children, an open
+    /// ancestor or a pending webhook.
     pub has_spared: bool,
     pub next: ExpiryCursor,
 }
 
 #[async_trait]
 pub trait ErasureStore: Send + Sync + 'static {
-    /// Deletes a batch of tasks, but no turns. PostgreSQL may pass a small `limit`. `None` if none
-    /// follows the cursor.
+    /// Deletes the next page of expired tasks, except conversation turns. PostgreSQL may delete
+    /// more than a small `limit`. Returns `None` if no task follows the cursor.
     async fn expire_tasks(
         &self,
         ended_before: Timestamp,
         after: ExpiryCursor,
         limit: usize,
     ) -> StoreResult<Option<ExpiredTasks>>;
-    /// The open tasks among a task, its ancestors and its descendants.
+    /// Returns the open tasks among a task, its ancestors and its descendants.
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
-    /// `None` once none is left.
+    /// Erases some of the selected tasks. Returns `None` when none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskBatch>>;
-    /// Notes what the responses that older nodes have stored are about, so that erasure finds them.
+    /// Indexes the idempotent responses that older releases have stored, by the records that they
+    /// mention, so that an erasure can find them.
     async fn index_responses(&self) -> StoreResult<()>;
 
     /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked
@@ -108,24 +112,27 @@ pub trait ErasureStore: Send + Sync + 'static {
     ) -> StoreResult<Result<Vec<CredentialId>, Unsettled>>;
     async fn pending_erasures(&self) -> StoreResult<Vec<Subject>>;
     async fn end_erasure(&self, subject: Subject) -> StoreResult<()>;
-    /// A user comes after their agents.
+    /// Returns the accounts to erase. A user is listed after the user's agents.
     async fn accounts_of(&self, subject: Subject) -> StoreResult<Vec<AccountId>>;
-    /// Some of the open tasks that they have given or taken, without inputs.
+    /// Returns some of the open tasks that these accounts have submitted or are working on, without
+    /// their inputs.
     async fn open_tasks_of(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<Task>>;
-    /// Returns who is out of which team; nobody once it is done.
+    /// Removes these accounts from some of their teams, and returns the removed memberships. The
+    /// result is empty when none is left.
     async fn leave_teams(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<(TeamId, AgentId)>>;
-    /// Returns whether more may be left.
+    /// Deletes some of these accounts' remaining rows. Returns whether more may be left.
     async fn erase_account_rows(&self, accounts: Vec<AccountId>) -> StoreResult<bool>;
     /// Removes users' text from an account's entries in the ledger.
     async fn erase_references(&self, account: AccountId) -> StoreResult<()>;
-    /// Whether any agent lists a capability.
+    /// Returns whether any agent lists this capability.
     async fn is_offered(&self, normalized_capability: String) -> StoreResult<bool>;
-    /// Deletes accounts. No row may refer to them any more.
+    /// Deletes these accounts. Call this only when no other row refers to them.
     async fn delete_accounts(&self, accounts: Vec<AccountId>)
     -> StoreResult<Result<(), Unsettled>>;
 
-    /// Empties the embedded store's journals, which may hold copies of deleted rows.
+    /// Empties SQLite's journals, which may contain copies of deleted rows.
     async fn clear_journals(&self) -> StoreResult<()>;
-    /// Gives a little of the embedded store's free room back. Returns whether there was any.
+    /// Returns a little of SQLite's unused space to the file system. The result says whether there
+    /// was any.
     async fn shrink(&self) -> StoreResult<bool>;
 }

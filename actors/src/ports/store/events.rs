@@ -1,4 +1,5 @@
-//! Reads of tasks' events, and storage of their callback URLs. Batches write the events.
+//! Reads the external events that tasks have received, and stores the callback URLs through which
+//! other systems send such events. The queues' transactions write the events.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::Secret;
@@ -13,16 +14,17 @@ use super::StoreResult;
 #[derive(Clone, Debug, Default)]
 pub struct EventFilter {
     pub name: Option<String>,
-    /// Only those with a higher number.
+    /// Lists only the events with a higher number than this.
     pub after: u32,
+    /// Lists only the events that the task's handler has not consumed yet.
     pub only_untaken: bool,
 }
 
-/// The tasks that an event for some tags reaches. With neither a client nor an owner, they are
-/// anybody's.
+/// Selects the tasks that receive an event which is addressed by tags. If neither a client nor an
+/// owner is set, everybody's tasks match.
 #[derive(Clone, Debug)]
 pub struct Recipients {
-    /// Matches its tasks, and their descendants that `owner` has too.
+    /// Matches this client's tasks, and those of their descendants that also belong to `owner`.
     pub client: Option<AgentId>,
     pub owner: Option<UserId>,
     pub tags: Tags,
@@ -30,7 +32,8 @@ pub struct Recipients {
 
 #[async_trait]
 pub trait EventStore: Send + Sync + 'static {
-    /// The first events that match, as many as suit one response; none only if there are none.
+    /// Returns the first matching events, as many as fit in one response. The result is empty only
+    /// if no event matches.
     async fn task_events(
         &self,
         task: TaskId,
@@ -38,7 +41,7 @@ pub trait EventStore: Send + Sync + 'static {
         filter: EventFilter,
     ) -> StoreResult<Vec<StoredEvent>>;
 
-    /// The newest events, oldest first, each with only the beginning of its body.
+    /// Returns the newest events, oldest first, each with only the beginning of its body.
     async fn event_previews(
         &self,
         task: TaskId,
@@ -46,8 +49,8 @@ pub trait EventStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<StoredEvent>>;
 
-    /// The next tasks that are open, or that a failure has stopped and no retry has continued. They
-    /// come oldest first, each with its client's owner.
+    /// Returns the next page of matching tasks, oldest first, each with the owner of its client. A
+    /// task matches only if it is open, or if a failure has stopped it and it has not been retried.
     async fn event_recipients(
         &self,
         recipients: Recipients,
@@ -55,8 +58,9 @@ pub trait EventStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<(TaskId, Option<UserId>)>>;
 
-    /// The secret of a task's callback URL for a name, which is `new` unless it has one.
-    /// `NotFound`: the task has ended. `LimitReached`: it has `count_max` others.
+    /// Returns the secret of a task's callback URL for one event name. If there is no such URL yet,
+    /// one is created with the secret `new`. Fails with `NotFound` if the task has ended, and with
+    /// `LimitReached` if it already has `count_max` URLs.
     async fn callback_secret(
         &self,
         task: TaskId,
@@ -65,6 +69,6 @@ pub trait EventStore: Send + Sync + 'static {
         count_max: usize,
     ) -> StoreResult<String>;
 
-    /// The task and the name that a callback URL reaches.
+    /// Returns the task and the event name of a callback URL.
     async fn callback_target(&self, secret: String) -> StoreResult<(TaskId, String)>;
 }

@@ -1,5 +1,5 @@
-//! Storage of analytics figures. It is separate from the main store, so its writes never delay an
-//! acknowledgement.
+//! Storage of analytics. It is separate from the main store, so that its writes never delay the
+//! acknowledgement of a request.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::AgentId;
@@ -9,13 +9,14 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
+/// The statistics of one agent and capability for one minute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// [`muster_protocol::reports::analytics::everybody`] for global figures.
+    /// The agent, or [`muster_protocol::reports::analytics::everybody`] for the server-wide totals.
     pub agent: AgentId,
-    /// Beginning of the minute.
+    /// The start of the minute.
     pub minute: Timestamp,
-    /// Empty for none.
+    /// Empty if the statistics do not belong to a capability.
     pub capability: SmolStr,
     pub figures: Figures,
 }
@@ -23,29 +24,30 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
     pub agents: Vec<AgentId>,
-    /// Bucket size.
+    /// The size of each time bucket.
     pub interval: Interval,
-    /// Inclusive; aligned to the start of an interval.
+    /// The start of the first bucket. It must be aligned with the interval.
     pub from: Timestamp,
 }
 
-/// Capabilities tracked per agent and day; further ones count as `OTHER`. Together with each
-/// interval's retention, this bounds an agent's rows.
+/// The maximum number of capabilities that are tracked per agent and day. Further capabilities are
+/// counted as [`OTHER`]. Together with each interval's retention, this limits an agent's rows.
 pub const CAPABILITIES_MAX: usize = 100;
-/// See [`CAPABILITIES_MAX`].
+/// The name under which the capabilities beyond [`CAPABILITIES_MAX`] are counted.
 pub const OTHER: &str = "(other)";
 /// How long a node's load report stays valid.
 pub const LOAD_COUNTS_MS: i64 = 30_000;
 
-/// Figures by minute, hour and day.
+/// Stores statistics by minute, hour and day.
 #[async_trait]
 pub trait FigureStore: Send + Sync + 'static {
     /// Atomically adds entries to their minute, hour and day buckets.
     async fn add_figures(&self, entries: Vec<Entry>) -> StoreResult<()>;
-    /// Sums by interval, oldest first. Empty intervals are omitted.
+    /// Returns the totals of each interval, oldest first. Empty intervals are omitted.
     async fn figures_by_interval(&self, query: Query) -> StoreResult<Vec<(Timestamp, Figures)>>;
     async fn figures_by_capability(&self, query: Query) -> StoreResult<Vec<(String, Figures)>>;
-    /// Per-agent sums from `since` on, paged by agent id. Excludes the global figures.
+    /// Returns each agent's totals from `since` on, paged by agent id. The server-wide totals are
+    /// not included.
     async fn figures_by_agent(
         &self,
         interval: Interval,
@@ -58,7 +60,8 @@ pub trait FigureStore: Send + Sync + 'static {
     /// Records a node's load, and returns the loads of all nodes that reported within
     /// [`LOAD_COUNTS_MS`].
     async fn share_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>>;
-    /// Deletes these agents' figures. In the global ones, these capabilities become [`OTHER`].
+    /// Deletes these agents' statistics. In the server-wide totals, these capabilities are merged
+    /// into [`OTHER`].
     async fn erase_figures(
         &self,
         agents: Vec<AgentId>,

@@ -1,4 +1,8 @@
-//! Storage of files' records and pieces, and of which tasks hold them.
+//! Storage of files. Each file has a record, and its content is split into numbered pieces, which
+//! are stored in the database or in a bucket.
+//!
+//! A file is retained while it is attached to a task. A file also has a *due* time, at which the
+//! server checks whether the file can be deleted.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -9,10 +13,12 @@ use muster_protocol::files::file::StoredFile;
 
 use super::StoreResult;
 
-/// When a file is due whose task was deleted, or that is to be deleted itself.
+/// The due time that requests an immediate check. It is used when a file's task has been deleted,
+/// and when the file itself is to be deleted.
 pub const AT_ONCE: i64 = 0;
 
-/// Somebody who may read their own files, and those of the tasks to which they are a party.
+/// A reader's identity. Readers may read their own files, and the files of the tasks in which they
+/// take part.
 #[derive(Clone, Debug)]
 pub enum FileParty {
     Agent(AgentId),
@@ -26,15 +32,16 @@ pub struct FileReader {
     pub task: Option<TaskScope>,
 }
 
-/// The task for which a worker reads. Its input may name any file, so the worker's rights in other
-/// tasks do not count.
+/// Limits a worker to the files of the task that it is running. A client can put any file id into a
+/// task's input, so the worker's access through other tasks must not apply.
 #[derive(Clone, Debug)]
 pub struct TaskScope {
-    /// The worker may read what these tasks and their children hold.
+    /// The worker may read the files of these tasks and of their children.
     pub tasks: Vec<TaskId>,
-    /// Likewise, what any task of this conversation holds.
+    /// The worker may also read the files of any task of this conversation.
     pub conversation: Option<ConversationId>,
-    /// The worker may read no other end user's files, even if it is their agent.
+    /// The task's end user. The worker may not read other end users' files, even if those users
+    /// belong to the worker's agent.
     pub external_client: Option<String>,
 }
 
@@ -44,13 +51,13 @@ impl From<FileParty> for FileReader {
     }
 }
 
-/// Lets a task hold files. It comes before the task or chunk that refers to them is stored, which
-/// may then fail.
+/// A request to attach files to a task. Files are attached before the task or chunk that refers to
+/// them is stored, so that write may still fail.
 #[derive(Clone, Debug)]
 pub struct Attachment {
     pub task: TaskId,
     pub files: Vec<FileId>,
-    /// The task counts as a holder until then, even if it does not exist.
+    /// Until this time, the attachment is valid even if the task does not exist yet.
     pub stored_by: Timestamp,
     pub count_max: usize,
 }
@@ -59,13 +66,13 @@ pub struct Attachment {
 #[derive(Clone, Debug)]
 pub struct NewPiece {
     pub number: u64,
-    /// The file's size with this piece.
+    /// The size of the file, including this piece.
     pub end: u64,
-    /// `None` for a piece that is about to go to the bucket.
+    /// The piece's content, or `None` if the piece is about to be written to the bucket.
     pub stored: Option<Bytes>,
 }
 
-/// What another file of the same owner must share to be taken for this one.
+/// The properties that must be equal for two files of one owner to count as duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sameness {
     Content,
@@ -76,7 +83,7 @@ pub enum Sameness {
 pub enum FileSelection {
     /// An upload that has failed.
     Unfinished(FileId),
-    /// A file, unless a task holds it.
+    /// A file, unless it is attached to a task.
     Unattached(FileId),
     OfEndUser(ConversationOwner),
     OfClients(Vec<[u8; 16]>),
@@ -84,53 +91,55 @@ pub enum FileSelection {
 
 #[async_trait]
 pub trait FileStore: Send + Sync + 'static {
-    /// Records an upload before any of its bytes are written. Unless it goes on, it is deleted at
-    /// `due_at`.
+    /// Records an upload before any of its content is written. The upload is deleted at `due_at`
+    /// unless it makes progress.
     async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()>;
 
-    /// `NotFound`: the upload was discarded.
+    /// Adds a piece to an upload. Fails with `NotFound` if the upload has been discarded.
     async fn add_piece(&self, file: FileId, piece: NewPiece, due_at: Timestamp) -> StoreResult<()>;
 
-    /// Makes the file readable. If its owner has the same file already, discards the upload and
-    /// returns that one.
+    /// Makes the file readable. If its owner already has an identical file, the upload is discarded
+    /// and the existing file is returned.
     async fn finish_upload(
         &self,
         file: StoredFile,
-        kept_until: Timestamp,
+        retain_until: Timestamp,
     ) -> StoreResult<StoredFile>;
 
-    /// The owner's oldest file that is the same as this one. It is kept until then, unless a task
-    /// that holds it is deleted.
+    /// Returns the owner's oldest duplicate of this file. The duplicate is then retained until
+    /// `retain_until`, unless a task to which it is attached is deleted.
     async fn reuse_file(
         &self,
         file: StoredFile,
         sameness: Sameness,
-        kept_until: Timestamp,
+        retain_until: Timestamp,
     ) -> StoreResult<Option<StoredFile>>;
 
-    /// A readable file, if the reader may read it. Without a reader, any.
+    /// Returns a completely uploaded file, if the reader may read it. Without a reader, access is
+    /// not checked.
     async fn file(&self, id: FileId, reader: Option<FileReader>)
     -> StoreResult<Option<StoredFile>>;
 
     async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>>;
 
-    /// Changes nothing and returns a file that the reader may not read, if there is one.
-    /// `LimitReached`: too many.
+    /// Attaches files to a task. If the reader may not read one of the files, nothing changes and
+    /// that file's id is returned. Fails with `LimitReached` if the task would have too many files.
     async fn attach_files(
         &self,
         attachment: Attachment,
         reader: FileReader,
     ) -> StoreResult<Option<FileId>>;
 
-    /// The oldest first.
+    /// Lists the files that are attached to a task, oldest first.
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>>;
 
-    /// Makes files unreadable and due at once. Returns how many.
+    /// Makes files unreadable, and marks them for immediate deletion. Returns their number.
     async fn discard_files(&self, selection: FileSelection) -> StoreResult<usize>;
 
     async fn due_files(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<FileId>>;
 
-    /// These agents' files that are due at once, or whose deletion has begun.
+    /// Lists these agents' files that are marked for an immediate check, or whose deletion has
+    /// begun.
     async fn released_files(
         &self,
         clients: Vec<AgentId>,
@@ -138,10 +147,10 @@ pub trait FileStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<FileId>>;
 
-    /// Decides about such files. Returns those that are to be deleted; should that fail, they are
-    /// due again in a minute.
+    /// Checks which of these due files are no longer needed, and returns them for deletion. If the
+    /// deletion fails, they are due again in a minute.
     async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>>;
-    /// Deletes a few pieces for each of these discarded files, or else their records. Returns
-    /// whether the files are gone.
+    /// Deletes a few pieces of each of these discarded files. When no pieces are left, deletes the
+    /// files' records. Returns whether the files are completely gone.
     async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool>;
 }

@@ -1,4 +1,5 @@
-//! Storage of task handoffs.
+//! Storage of handoffs. A handoff is a message that offers a task to another agent, which can
+//! accept or decline the task.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{MessageId, TaskId};
@@ -10,8 +11,8 @@ use super::{Accepted, NewMessage, StoreResult};
 
 #[async_trait]
 pub trait HandoffStore: Send + Sync + 'static {
-    /// Atomically stores a message, its handoff and the new task, and posts the task's escrow.
-    /// Stores nothing if the message's idempotency key is known.
+    /// Atomically stores a message, its handoff and the new task, and moves the task's price into
+    /// escrow. Stores nothing if the message's idempotency key has been used before.
     async fn create_handoff(
         &self,
         message: NewMessage,
@@ -22,15 +23,16 @@ pub trait HandoffStore: Send + Sync + 'static {
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff>;
     /// The handoff that created a task, if any.
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>>;
-    /// Records the recipient's answer, or returns `None` for a repeat. Declining marks the task for
-    /// cancellation. `Conflict`: the answer is no longer allowed ([`Handoff::answered`]).
+    /// Records the recipient's answer. Returns `None` if the answer is a duplicate. Declining marks
+    /// the task for cancellation. Fails with `Conflict` if the answer is no longer allowed
+    /// ([`Handoff::answered`]).
     async fn answer_handoff(
         &self,
         id: MessageId,
         answer: Answer,
         now: Timestamp,
     ) -> StoreResult<Option<Handoff>>;
-    /// Declined handoffs whose tasks are to be cancelled.
+    /// Lists the declined handoffs whose tasks have yet to be cancelled.
     async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>>;
     async fn handoff_cancelled(&self, id: MessageId) -> StoreResult<()>;
 }

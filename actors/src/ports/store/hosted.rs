@@ -1,4 +1,5 @@
-//! Storage of hosted agents: classes, instance state and timers.
+//! Storage of hosted agents, which are long-lived objects such as chat rooms. A *class* defines a
+//! kind of hosted agent, and each named *instance* of a class has its own state and timers.
 
 use async_trait::async_trait;
 use muster_protocol::base::json::Json;
@@ -11,18 +12,18 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// Classes, and the state and timers of their instances. A new claim on an instance fences off
-/// writes under older epochs.
+/// A node claims an instance before it writes, and gets a new *epoch* (ownership number). The store
+/// rejects writes that have an older epoch.
 #[async_trait]
 pub trait HostedStore: Send + Sync + 'static {
-    /// Assigns an unowned class to the first of `owners`, who may own up to `most` classes. Updates
-    /// `access` if the class belongs to any of `owners`.
+    /// Assigns a class without an owner to the first of `owners`, who may own up to `classes_max`
+    /// classes. Updates `access` if the class belongs to any of `owners`.
     async fn claim_class(
         &self,
         name: SmolStr,
         access: Access,
         owners: Vec<ClassOwner>,
-        most: usize,
+        classes_max: usize,
     ) -> StoreResult<AgentClass>;
     /// Sets a class's owner and `access_min` unconditionally.
     async fn assign_class(
@@ -38,18 +39,23 @@ pub trait HostedStore: Send + Sync + 'static {
     async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize>;
     /// The names of an owner's classes.
     async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>>;
-    /// Returns `None` for an unowned class.
+    /// Reads a class. Returns `None` if the class has no owner.
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>>;
-    /// Claims an instance, fencing off earlier owners. `LimitReached`: it is new, and its class
-    /// already has `most`.
-    async fn claim_instance(&self, key: Key, now: Timestamp, most: usize) -> StoreResult<Claimed>;
-    /// Whether an instance is awake or has stored something.
+    /// Claims an instance, so that earlier owners can no longer write. Fails with `LimitReached` if
+    /// the instance is new and its class already has `instances_max` instances.
+    async fn claim_instance(
+        &self,
+        key: Key,
+        now: Timestamp,
+        instances_max: usize,
+    ) -> StoreResult<Claimed>;
+    /// Returns whether an instance is running or has stored data.
     async fn has_instance(&self, key: Key) -> StoreResult<bool>;
     /// The newest epoch of an instance, and its state.
     async fn instance_state(&self, key: Key) -> StoreResult<Option<(u64, Option<Json>)>>;
-    /// Stores state and pages atomically.
+    /// Atomically stores an instance's state and the changed pages of its SQLite file.
     async fn save_instance(&self, key: Key, epoch: u64, change: Change) -> StoreResult<()>;
-    /// Deletes an empty instance, unless another owner has claimed it.
+    /// Deletes an instance that has no data, unless another node has claimed it.
     async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
     /// Deletes an instance with its state, pages and timers.
     async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
@@ -57,43 +63,44 @@ pub trait HostedStore: Send + Sync + 'static {
     async fn remove_instance(&self, key: Key) -> StoreResult<()>;
     /// An instance's SQLite file.
     async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>>;
-    /// Stores a timer, replacing any with the same id. Returns it, or the existing timer that it
-    /// duplicates.
-    async fn set_timer(&self, key: Key, epoch: u64, set: NewTimer) -> StoreResult<Timer>;
+    /// Stores a timer, replacing any timer with the same id. Returns the new timer, or the existing
+    /// timer that it duplicates.
+    async fn set_timer(&self, key: Key, epoch: u64, new_timer: NewTimer) -> StoreResult<Timer>;
     /// A page of an instance's timers in firing order, or only the one with `id`.
     async fn timers(
         &self,
         key: Key,
         id: Option<SmolStr>,
         skip: u32,
-        most: usize,
+        limit: usize,
     ) -> StoreResult<Vec<Timer>>;
-    /// Returns whether the timer existed.
+    /// Deletes a timer, and returns whether it existed.
     async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool>;
-    /// Takes an exclusive lease, expiring at `until`, on due timers of `classes`. Takes only the
-    /// first of each instance, since an instance's timers run sequentially.
+    /// Leases the due timers of `classes` exclusively, until `until`. Only the first timer of each
+    /// instance is leased, because an instance's timers run one after another.
     async fn take_timers(
         &self,
         classes: Vec<SmolStr>,
         now: Timestamp,
         until: Timestamp,
-        most: usize,
+        limit: usize,
     ) -> StoreResult<Vec<DueTimer>>;
     /// Sets a new expiry on the timers' leases.
-    async fn keep_timers(&self, taken: Vec<DueTimer>, until: Timestamp) -> StoreResult<()>;
-    /// Replaces a fired timer with `next`, or deletes it. Does nothing if it was changed or
-    /// cancelled meanwhile.
-    async fn end_timer(&self, taken: DueTimer, next: Option<Timer>) -> StoreResult<()>;
+    async fn keep_timers(&self, leased: Vec<DueTimer>, until: Timestamp) -> StoreResult<()>;
+    /// Replaces a timer that has fired with `next`, or deletes it. Does nothing if the timer was
+    /// changed or cancelled in the meantime.
+    async fn end_timer(&self, leased: DueTimer, next: Option<Timer>) -> StoreResult<()>;
 }
 
 #[derive(Clone, Debug)]
 pub struct NewTimer {
     pub timer: Timer,
-    /// Orders timers due at the same time: later ones have higher numbers.
+    /// Orders the timers that are due at the same time. A timer that was set later has a higher
+    /// number.
     pub number: u64,
     /// Whether to reuse an equivalent existing timer.
     pub is_idempotent: bool,
-    /// A timer that cannot be reused, because its final run is in progress.
+    /// The id of a timer that must not be reused, because its final run is in progress.
     pub ending: Option<SmolStr>,
     /// Maximum number of timers for the instance.
     pub most: usize,
@@ -108,7 +115,7 @@ pub struct DueTimer {
     pub number: u64,
 }
 
-/// The id of a user, or of an agent without one.
+/// The id of a user, or of an agent that belongs to no user.
 pub type ClassOwner = [u8; 16];
 
 /// A class of hosted agents.
@@ -118,11 +125,11 @@ pub struct AgentClass {
     pub name: SmolStr,
     /// The account that may host the class.
     pub owner: ClassOwner,
-    /// The access rule that the newest host declared.
+    /// The access rule that was declared most recently by a process that runs the class.
     pub access: Access,
-    /// The rule under which a former owner's instances were written. The class is never more open
-    /// than this.
+    /// The access rule under which a former owner's instances were written. The class is never more
+    /// accessible than this.
     pub access_min: Access,
-    /// Instances that are awake or have stored data.
+    /// The number of instances that are running or have stored data.
     pub instances: u64,
 }

@@ -15,14 +15,14 @@ pub struct KeyedRequest {
     pub key: Hash,
     /// Hash of the request.
     pub fingerprint: Hash,
-    /// Unique per attempt.
+    /// A value that is unique to this attempt of the request.
     pub attempt: [u8; 16],
 }
 
 #[async_trait]
 pub trait IdempotencyStore: Send + Sync + 'static {
-    /// Applies [`muster_protocol::base::idempotency::begin`]. Only one of several concurrent
-    /// attempts runs.
+    /// Decides whether a request should run, with [`muster_protocol::base::idempotency::begin`].
+    /// Only one of several concurrent attempts runs.
     async fn begin_request(
         &self,
         request: KeyedRequest,
@@ -32,7 +32,7 @@ pub trait IdempotencyStore: Send + Sync + 'static {
     async fn end_request(
         &self,
         request: KeyedRequest,
-        answer: KeptAnswer,
+        response: KeptAnswer,
         subjects: Subjects,
     ) -> StoreResult<()>;
     /// Deletes up to `rows_max` keys first used before `before`. Returns the number deleted.

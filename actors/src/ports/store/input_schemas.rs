@@ -1,4 +1,4 @@
-//! Storage of the schemas of capabilities' inputs.
+//! Storage of the JSON schemas that describe the task input of each capability.
 
 use async_trait::async_trait;
 use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
@@ -9,18 +9,18 @@ use super::{CapabilitySearch, StoreResult};
 
 #[async_trait]
 pub trait InputSchemaStore: Send + Sync + 'static {
-    /// `changes` has normalized capabilities.
+    /// Updates an agent's schemas. The capability names in `changes` must be normalized.
     async fn set_input_schemas(
         &self,
         agent: AgentId,
         changes: SchemaChanges,
         now: Timestamp,
     ) -> StoreResult<()>;
-    /// For each capability of active agents, the one that was set last. `of_all` ignores the
-    /// search's audience.
+    /// Returns the most recently set schema for each capability of active agents. If
+    /// `ignore_audience` is set, the agents are not limited to the search's audience.
     async fn input_schemas(
         &self,
         search: CapabilitySearch,
-        of_all: bool,
+        ignore_audience: bool,
     ) -> StoreResult<Vec<InputSchema>>;
 }

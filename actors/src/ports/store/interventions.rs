@@ -10,17 +10,18 @@ use super::StoreResult;
 
 #[async_trait]
 pub trait InterventionStore: Send + Sync + 'static {
-    /// Adds a question, unless the app has `open_max` open ones. Returns the original if `key` is a
-    /// repeat.
+    /// Adds a question, unless the app already has `open_max` open questions. If the idempotency
+    /// key has been used before, returns the original question instead.
     async fn ask(
         &self,
         app: AppId,
-        asked: Intervention,
+        question: Intervention,
         key: Option<Hash>,
         open_max: usize,
     ) -> StoreResult<Intervention>;
     async fn intervention(&self, app: AppId, id: InterventionId) -> StoreResult<Intervention>;
-    /// A page of an app's open questions, oldest first, restricted to those for `peer` if given.
+    /// Lists an app's open questions, oldest first. If `peer` is given, only the questions for that
+    /// client are listed.
     async fn open_interventions(
         &self,
         app: AppId,
@@ -28,13 +29,13 @@ pub trait InterventionStore: Send + Sync + 'static {
         after: Option<InterventionId>,
         limit: usize,
     ) -> StoreResult<Vec<Intervention>>;
-    /// Stores a question's outcome. `Conflict`: it is already settled.
+    /// Stores a question's outcome. Fails with `Conflict` if the question already has one.
     async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()>;
-    /// Open questions past their deadline, with their apps.
+    /// Lists the open questions whose deadline has passed, each with its app.
     async fn due_interventions(
         &self,
         now: Timestamp,
-        most: usize,
+        limit: usize,
     ) -> StoreResult<Vec<(AppId, Intervention)>>;
     /// Deletes up to `rows_max` questions settled before `settled_before`. Returns the number
     /// deleted.

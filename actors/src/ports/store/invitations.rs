@@ -10,13 +10,15 @@ use super::StoreResult;
 pub enum Invitation {
     /// An open negotiation in which the agent has made no offer.
     Negotiation(NegotiationId),
-    /// A channel with a deadline. Only its record says whether it waits for the agent.
+    /// A payment channel that has a deadline. The caller must read the channel's record to find out
+    /// whether it waits for this agent.
     Channel(PaymentChannelId),
 }
 
 #[async_trait]
 pub trait InvitationStore: Send + Sync + 'static {
-    /// Up to `limit` of each kind and role: those with the latest deadlines after `now`.
+    /// Returns up to `limit` invitations of each kind, for each role that the agent can have. Among
+    /// those whose deadline is after `now`, the latest deadlines are chosen.
     async fn invitations(
         &self,
         agent: AgentId,

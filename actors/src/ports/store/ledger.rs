@@ -8,16 +8,16 @@ use super::{Page, PageRequest, StoreResult};
 /// Entries for tasks and payment channels are posted by the transactions that change those records.
 #[async_trait]
 pub trait LedgerStore: Send + Sync + 'static {
-    /// Posts a standalone entry. If the operation already has one, returns it and posts nothing.
-    /// `InsufficientBalance`: an account would be overdrawn. `LimitReached`: a balance would
-    /// overflow.
+    /// Posts a standalone entry. If the same operation has already been posted, returns the
+    /// existing entry instead. Fails with `InsufficientBalance` if an account would be overdrawn,
+    /// and with `LimitReached` if a balance would overflow.
     async fn post_entry(&self, entry: Entry) -> StoreResult<Option<Entry>>;
-    /// An agent's or user's available and held funds.
+    /// Returns an agent's or user's available funds, and the funds in escrow.
     async fn balance(&self, account: Account) -> StoreResult<Balance>;
     /// An account's entries, newest first. The total is capped at
     /// [`COUNTED_MAX`](super::COUNTED_MAX).
     async fn entries_of(&self, account: Account, page: PageRequest) -> StoreResult<Page<Entry>>;
-    /// The platform's balance, the external balance and the overall sum.
+    /// Returns the platform's balance, the external balance and the sum of all accounts.
     async fn ledger_totals(&self) -> StoreResult<Totals>;
     async fn audit(&self) -> StoreResult<Audit>;
 }

@@ -1,6 +1,7 @@
 //! Storage of messages between agents, and of each recipient's queue.
 //!
-//! The store counts each delivery attempt once, however many nodes try to push, and counts none for
+//! A message is *settled* once its recipient has acknowledged or rejected it. The store counts each
+//! delivery attempt once, however many nodes try to deliver the message, and counts no attempts for
 //! a settled message.
 
 use async_trait::async_trait;
@@ -16,22 +17,23 @@ use super::{Page, PageRequest, StoreResult};
 pub struct NewMessage {
     /// The message, in the queued state.
     pub message: Message,
-    /// For `exactly_once`: the idempotency key, and the digest that a repeat must match.
+    /// For `exactly_once` delivery, the idempotency key and the digest that a repeated message must
+    /// match.
     pub once: Option<(String, Digest)>,
 }
 
 /// The result of storing a [`NewMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Accepted {
-    /// Stored at the end of the queue.
+    /// The message was added to the end of the queue.
     New,
-    /// A duplicate: same key and content.
+    /// The message is a duplicate, with the same key and content as this stored message.
     Known(Box<Message>),
     /// The key was already used for different content.
     Mismatch,
 }
 
-/// The bytes a message counts against its recipient's queue limit.
+/// Returns the number of bytes that a message counts against its recipient's queue limit.
 #[must_use]
 pub fn queued_bytes(message: &Message) -> usize {
     message
@@ -52,15 +54,13 @@ pub struct Mail {
 }
 
 impl Mail {
-    /// The delivery state that the recipient's mailbox tracks.
+    /// Returns the delivery state that the recipient's mailbox tracks.
     #[must_use]
     pub const fn counted(&self) -> CountedPush {
-        let id = self.message.id;
-        let retries = self.message.retries;
         CountedPush {
             seq: self.seq,
-            id,
-            retries,
+            id: self.message.id,
+            retries: self.message.retries,
             is_open: self.is_open,
         }
     }
@@ -72,27 +72,29 @@ pub struct Waiting {
     pub messages: usize,
     /// Bytes of the waiting messages' payloads.
     pub bytes: usize,
-    /// `(messages, bytes)` of each sender with a large share of the queue.
+    /// The senders that occupy a large part of the queue, each with its `(messages, bytes)`.
     pub heavy: Vec<(AgentId, (usize, usize))>,
 }
 
 impl Waiting {
-    /// Sums per-sender `(messages, bytes)`, and lists the senders that reach either threshold in
-    /// `heavy`.
+    /// Adds up the `(messages, bytes)` of all senders, and lists the senders that reach either
+    /// number in `heavy_threshold`.
     #[must_use]
     pub fn of(
         senders: impl Iterator<Item = (AgentId, (usize, usize))>,
-        heavy: (usize, usize),
+        heavy_threshold: (usize, usize),
     ) -> Self {
-        let mut waiting = Self::default();
+        let (heavy_messages, heavy_bytes) = heavy_threshold;
+
+        let mut size = Self::default();
         for (sender, (messages, bytes)) in senders {
-            waiting.messages += messages;
-            waiting.bytes += bytes;
-            if messages >= heavy.0 || bytes >= heavy.1 {
-                waiting.heavy.push((sender, (messages, bytes)));
+            size.messages += messages;
+            size.bytes += bytes;
+            if messages >= heavy_messages || bytes >= heavy_bytes {
+                size.heavy.push((sender, (messages, bytes)));
             }
         }
-        waiting
+        size
     }
 }
 
@@ -112,7 +114,7 @@ pub struct Outcome {
     pub from: AgentId,
     pub to: AgentId,
     pub status: MessageStatus,
-    /// Why it was rejected.
+    /// The reason why the recipient rejected the message.
     pub reason: Option<String>,
     pub retries: u32,
     /// Whether this operation changed the status.
@@ -154,9 +156,12 @@ pub struct MessageFilter {
 pub trait MessageStore: Send + Sync + 'static {
     /// Stores messages in order, in one transaction. Returns a result for each.
     async fn accept_messages(&self, new: Vec<NewMessage>) -> StoreResult<Vec<Accepted>>;
-    /// Records verdicts in one transaction, and returns each message's resulting status.
-    /// `NotFound`: that agent has no such message.
-    async fn settle_messages(&self, settle: Vec<Settle>) -> StoreResult<Vec<StoreResult<Outcome>>>;
+    /// Records acknowledgements and rejections in one transaction, and returns each message's
+    /// resulting status. An item fails with `NotFound` if that agent has no such message.
+    async fn settle_messages(
+        &self,
+        settlements: Vec<Settle>,
+    ) -> StoreResult<Vec<StoreResult<Outcome>>>;
     async fn message(&self, id: MessageId) -> StoreResult<Message>;
     /// Messages, newest first. The total is capped at [`COUNTED_MAX`](super::COUNTED_MAX).
     async fn messages(
@@ -164,58 +169,60 @@ pub trait MessageStore: Send + Sync + 'static {
         filter: MessageFilter,
         page: PageRequest,
     ) -> StoreResult<Page<Message>>;
-    /// Returns an agent's oldest unsettled messages not in `known`, and whether there may be more.
-    /// Limited to `count_max` and about `bytes_max`, but at least one if any exists. Counts the
-    /// first delivery attempt if not yet counted. An at-most-once message is returned to only one
-    /// caller.
+    /// Returns an agent's oldest unsettled messages that are not in `known_seqs`, and whether there
+    /// may be more. The result is limited to `count_max` messages and about `bytes_max` bytes, but
+    /// has at least one message if any exists. The first delivery attempt is counted, unless it has
+    /// been counted before. An at-most-once message is returned to only one caller.
     async fn fetch_mail(
         &self,
         to: AgentId,
-        known: Vec<u64>,
+        known_seqs: Vec<u64>,
         count_max: usize,
         bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)>;
-    /// Counts a retry for each message, unless already counted. Returns the unsettled ones in seq
-    /// order.
+    /// Counts a retry for each message, unless that retry has been counted before. Returns the
+    /// messages that are still unsettled, in queue order.
     async fn retry_mail(
         &self,
         to: AgentId,
         attempts: Vec<Attempt>,
         now: Timestamp,
     ) -> StoreResult<Vec<Mail>>;
-    /// The unsettled messages among `seqs`, in seq order, up to about `bytes_max` but at least one.
+    /// Returns the unsettled messages among `seqs`, in queue order. The result is limited to about
+    /// `bytes_max` bytes, but has at least one message if any exists.
     async fn read_mail(
         &self,
         to: AgentId,
         seqs: Vec<u64>,
         bytes_max: usize,
     ) -> StoreResult<Vec<Mail>>;
-    /// Dead-letters the unsettled messages among `seqs` that have exhausted their retries, and
-    /// returns them.
+    /// Marks as dead letters the unsettled messages among `seqs` that have used up their retries,
+    /// and returns them.
     async fn fail_mail(
         &self,
         to: AgentId,
         seqs: Vec<u64>,
         now: Timestamp,
     ) -> StoreResult<Vec<Outcome>>;
-    /// Requeues messages as never pushed, because no subscriber received them. Skips those with
-    /// attempts counted after `pushed`.
+    /// Resets messages to undelivered, because no subscriber received them. A message is skipped if
+    /// a later attempt than the one in `pushed` has been counted.
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()>;
-    /// Requeues a dead letter as never pushed. `Conflict`: it is not a dead letter, or has expired.
+    /// Puts a dead letter back into the queue as undelivered. Fails with `Conflict` if the message
+    /// is not a dead letter, or has expired.
     async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<Message>;
-    /// Whether a sender's idempotency key matches an unexpired message.
+    /// Returns whether a sender's idempotency key belongs to an unexpired message.
     async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool>;
-    /// Measures an agent's queue, up to the oldest `most` messages. For `heavy`, see
+    /// Measures an agent's queue, up to the oldest `limit` messages. For `heavy_threshold`, see
     /// [`Waiting::of`].
     async fn waiting_mail(
         &self,
         to: AgentId,
-        most: usize,
-        heavy: (usize, usize),
+        limit: usize,
+        heavy_threshold: (usize, usize),
     ) -> StoreResult<Waiting>;
-    /// Drops the payloads of up to `rows_max` messages past retention, oldest first. Returns their
-    /// number, and those whose status became expired.
+    /// Drops the payloads of up to `rows_max` messages whose retention has ended, oldest first.
+    /// Returns their number, and the messages whose status has changed to expired.
     async fn expire_messages(
         &self,
         now: Timestamp,

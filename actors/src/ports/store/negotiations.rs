@@ -22,9 +22,9 @@ pub struct NegotiationFilter {
 #[async_trait]
 pub trait NegotiationStore: Send + Sync + 'static {
     /// Stores the seed of the server's signing key unless one exists. Returns the stored seed.
-    async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]>;
-    /// `AlreadyExists`: the id is taken. `LimitReached`: the initiator has `open_max` open
-    /// negotiations.
+    async fn server_seed(&self, initial_seed: [u8; 32]) -> StoreResult<[u8; 32]>;
+    /// Adds a negotiation. Fails with `AlreadyExists` if the id is taken, and with `LimitReached`
+    /// if the initiator already has `open_max` open negotiations.
     async fn create_negotiation(
         &self,
         negotiation: Negotiation,
@@ -32,22 +32,23 @@ pub trait NegotiationStore: Send + Sync + 'static {
         writes: DealWrites,
     ) -> StoreResult<()>;
     async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation>;
-    /// Ordered by start time.
+    /// Lists negotiations in the order of their start times.
     async fn negotiations(
         &self,
         filter: NegotiationFilter,
         page: PageRequest,
     ) -> StoreResult<Page<Negotiation>>;
-    /// Atomically updates a negotiation and adds its agreement, if any. `Conflict`: `version` is
-    /// stale.
+    /// Atomically updates a negotiation and adds its agreement, if any. Fails with `Conflict` if
+    /// `version` is outdated.
     async fn change_negotiation(
         &self,
         version: u64,
-        after: Negotiation,
+        updated: Negotiation,
         agreement: Option<Agreement>,
         writes: DealWrites,
     ) -> StoreResult<()>;
-    /// Negotiations still stored as open after their deadline, most overdue first.
+    /// Lists the negotiations that are still stored as open after their deadline, most overdue
+    /// first.
     async fn negotiations_due(
         &self,
         now: Timestamp,

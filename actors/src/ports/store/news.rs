@@ -1,5 +1,5 @@
-//! Storage of how far agents and users have received task notifications, and queries for what they
-//! missed.
+//! Stores the position up to which each agent and user has received task notifications, and finds
+//! the notifications that they missed while offline.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::Owner;
@@ -10,9 +10,9 @@ use super::StoreResult;
 
 #[async_trait]
 pub trait NewsStore: Send + Sync + 'static {
-    /// Returns the reader's stored cursor, if any, and its task events since: the newest `limit` of
-    /// each kind. `until` is the starting point for a reader without a cursor. Events before
-    /// `oldest` are never returned.
+    /// Returns the reader's stored cursor, if any, and the reader's task events since that cursor,
+    /// limited to the newest `limit` of each kind. For a reader without a cursor, `until` is the
+    /// starting point. Events before `oldest` are never returned.
     async fn task_news(
         &self,
         reader: Owner,
@@ -24,6 +24,6 @@ pub trait NewsStore: Send + Sync + 'static {
     async fn note_news_heard(
         &self,
         node: &str,
-        heard: Vec<(Owner, NoticeCursor)>,
+        cursors: Vec<(Owner, NoticeCursor)>,
     ) -> StoreResult<()>;
 }

@@ -1,4 +1,5 @@
-//! Storage of payment channels.
+//! Storage of payment channels, in which two agents deposit money in order to make many small
+//! payments.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
@@ -11,8 +12,9 @@ use super::{Page, PageRequest, StoreResult};
 
 #[async_trait]
 pub trait PaymentStore: Send + Sync + 'static {
-    /// Atomically adds a channel and posts its opener's deposit. `AlreadyExists`: the id is taken.
-    /// `LimitReached`: the opener has opened `live_max` channels that are still live.
+    /// Atomically adds a channel and posts the deposit of the agent that opens it. Fails with
+    /// `AlreadyExists` if the id is taken, and with `LimitReached` if that agent has already opened
+    /// `live_max` channels that are still live.
     async fn create_payment_channel(
         &self,
         channel: Channel,
@@ -32,8 +34,8 @@ pub trait PaymentStore: Send + Sync + 'static {
         status: ChannelStatus,
         page: PageRequest,
     ) -> StoreResult<Page<Channel>>;
-    /// Atomically updates a channel, posts `entry` and adds `receipt`. `Conflict`: `version` is
-    /// stale.
+    /// Atomically updates a channel, posts `entry` and adds `receipt`. Fails with `Conflict` if
+    /// `version` is outdated.
     async fn save_payment_channel(
         &self,
         version: u64,

@@ -1,4 +1,4 @@
-//! What a node needs from a store that was restored from a backup.
+//! The operations with which a node recovers after the store has been restored from a backup.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -10,7 +10,8 @@ use super::StoreResult;
 #[derive(Clone, Copy, Debug)]
 pub struct RestoredTask {
     pub id: TaskId,
-    /// Whether it is the direct task of a handoff that has not been accepted.
+    /// Whether the task was offered to an agent in a handoff, and the agent has not accepted it
+    /// yet.
     pub is_only_offered: bool,
 }
 
@@ -18,18 +19,18 @@ pub struct RestoredTask {
 pub trait RestoreStore: Send + Sync {
     /// Records a restore that the store cannot detect by itself.
     async fn mark_restored(&self, now: Timestamp) -> StoreResult<()>;
-    /// Looks for signs of a restore. Returns the time of a restore from which no node has finished
-    /// recovering.
+    /// Looks for signs of a restore. Returns the time of the restore, unless a node has already
+    /// finished recovering from it.
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>>;
-    /// Raises the next page of conversations to this version. Returns the page's last id, or `None`
-    /// after the last page.
+    /// Raises the version of the next page of conversations to `version`, so that clients do not
+    /// see old version numbers again. Returns the page's last id, or `None` after the last page.
     async fn raise_conversations(
         &self,
         version: u64,
         after: Option<ConversationId>,
     ) -> StoreResult<Option<ConversationId>>;
-    /// The next page of open tasks. It is empty once any node has finished, because that node then
-    /// accepts new tasks.
+    /// Returns the next page of open tasks. The page is empty once any node has finished
+    /// recovering, because that node then accepts new tasks, which must not be treated as restored.
     async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>>;
     async fn finish_restore(&self) -> StoreResult<()>;
 }

@@ -1,4 +1,4 @@
-//! Storage of owners' rules.
+//! Storage of rules, which limit the concurrency and usage of an owner's tasks.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::UserId;
@@ -12,8 +12,9 @@ use super::StoreResult;
 pub trait RuleStore: Send + Sync + 'static {
     async fn rules(&self, owner: UserId) -> StoreResult<RuleSet>;
 
-    /// Sets or deletes a rule. It counts the claims that are alive, and makes the owner's wait
-    /// lanes due. `LimitReached`: the owner's rules would be too many or too large.
+    /// Sets a rule, or deletes it if `rule` is `None`. Tasks that are already running are counted
+    /// against the new rule, and the owner's waiting tasks are checked again. Fails with
+    /// `LimitReached` if the owner's rules would be too many or too large.
     async fn change_rule(
         &self,
         owner: UserId,
@@ -22,7 +23,7 @@ pub trait RuleStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<()>;
 
-    /// A rule with what is used of it: by one `value` of its `per` tag, or by all.
+    /// Returns a rule with its current usage, either for one `value` of its `per` tag or in total.
     async fn rule_view(
         &self,
         owner: UserId,

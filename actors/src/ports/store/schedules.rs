@@ -1,4 +1,5 @@
-//! Storage of schedules. A batch of the queues stores their firings.
+//! Storage of schedules. The runs of a schedule are not written here, but by the queue transaction
+//! that creates their tasks.
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
@@ -10,11 +11,12 @@ use muster_protocol::schedules::schedule::Schedule;
 
 use super::{Page, PageRequest, StoreResult};
 
+/// A request to create or replace a schedule.
 pub struct Declaration {
-    /// The schedule as it is if it is new.
+    /// The schedule to store if none with this id exists yet.
     pub schedule: Schedule,
-    /// The task whose worker declares it. It must still be open, or the schedule could outlive an
-    /// erasure.
+    /// The task whose worker declares the schedule, if any. That task must still be open, because
+    /// the schedule could otherwise survive an erasure of the user's data.
     pub by: Option<TaskId>,
     pub per_agent: Limit,
     pub per_end_user: Limit,
@@ -22,11 +24,11 @@ pub struct Declaration {
 
 pub struct StoredSchedule {
     pub schedule: Schedule,
-    /// The task of its last run, unless that has ended.
+    /// The task of the schedule's last run, if that task is still open.
     pub open_task: Option<TaskId>,
 }
 
-/// A place among the due schedules: a time and a client.
+/// A position in the list of due schedules: a due time and a client.
 pub type DueCursor = (Timestamp, AgentId);
 
 #[derive(Clone, Debug)]
@@ -46,7 +48,7 @@ pub trait ScheduleStore: Send + Sync + 'static {
         page: PageRequest,
     ) -> StoreResult<Page<Schedule>>;
 
-    /// Creates a schedule, or lets the stored one take over the declaration.
+    /// Creates a schedule, or applies the declaration to the existing schedule.
     async fn declare_schedule(
         &self,
         declaration: Declaration,
@@ -59,10 +61,10 @@ pub trait ScheduleStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Schedule>;
 
-    /// Returns how many there were.
+    /// Deletes schedules, and returns their number.
     async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize>;
 
-    /// Those that are due, by time and client, from after the cursor.
+    /// Lists the due schedules after the cursor, ordered by due time and client.
     async fn due_schedules(
         &self,
         now: Timestamp,

@@ -1,4 +1,5 @@
-//! Storage of which tasks are stalled because their providers are offline.
+//! Storage of stalls. A task is *stalled* while its provider, the agent that should run it, is
+//! offline.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId};
@@ -7,7 +8,7 @@ use muster_protocol::tasks::record::Task;
 
 use super::StoreResult;
 
-/// An open task and its absent provider.
+/// An open task whose provider is offline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnattendedTask {
     pub task: TaskId,
@@ -20,19 +21,21 @@ pub struct UnattendedTask {
 
 #[async_trait]
 pub trait StallStore: Send + Sync + 'static {
-    /// Open tasks unchanged since `before` whose providers were last seen before it (or are still
-    /// online), paged by id. Excludes tasks already marked as stalled.
+    /// Lists the open tasks that may be stalled, paged by id. These tasks have not changed since
+    /// `before`, and their providers have not been recorded as seen since then, although they may
+    /// still be online. Tasks that are already marked as stalled are left out.
     async fn tasks_left_alone(
         &self,
         before: Timestamp,
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>>;
-    /// Recorded stalls, paged by task id. `chunks` is the maximum value if the task has since ended
-    /// or been reassigned.
+    /// Lists the recorded stalls, paged by task id. If a task has since ended or been reassigned,
+    /// its `chunks` is the maximum value.
     async fn stalls(&self, after: Option<TaskId>, limit: usize)
     -> StoreResult<Vec<UnattendedTask>>;
-    /// Marks an open task as stalled and returns it, at most once per provider.
+    /// Marks an open task as stalled, and returns the task. A task is marked at most once for each
+    /// provider.
     async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>>;
     /// Clears a stall. Returns the task if it was marked as stalled and is still open.
     async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>>;

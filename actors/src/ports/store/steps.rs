@@ -1,4 +1,6 @@
-//! Reads of step records and of handlers' logs. Appends and batches write them.
+//! Reads the step records and the logs of task handlers. A step record stores the result of one
+//! step or wait of a handler, so that a replay can skip it. The records are written together with
+//! stream chunks, or by the queues' transactions.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
@@ -10,27 +12,28 @@ use muster_protocol::tasks::steps::view::EndedWait;
 
 use super::{Page, PageRequest, StoreResult};
 
-/// Which of a task's steps to list. The handler's own record is never among them.
+/// Selects which of a task's steps to list. The record that describes the handler itself is never
+/// listed.
 #[derive(Clone, Copy, Debug)]
 pub enum StepSelection {
-    /// Up to `limit`, from this number on.
+    /// Up to `limit` steps, starting at this number.
     From { number: u32, limit: usize },
-    /// The newest `limit`, and as many of those that failed or were left behind.
+    /// The newest `limit` steps, and up to `limit` steps that failed or were abandoned.
     Notable { limit: usize },
 }
 
-/// Records without their keys and documents, by their numbers.
+/// A list of step records in the order of their numbers, without their keys and JSON documents.
 #[derive(Debug, Default)]
 pub struct StepList {
     pub steps: Vec<(StepRecord, Option<EndedWait>)>,
-    /// All of the task's steps.
+    /// The total number of the task's steps.
     pub total: u64,
 }
 
 #[async_trait]
 pub trait StepStore: Send + Sync + 'static {
-    /// A page of whole records from a number on, with the outcomes that waiting ones have not taken
-    /// yet.
+    /// Reads a page of complete records, starting at number `from`. For a step that is still
+    /// waiting, the page includes the outcome of the wait if one has arrived.
     async fn step_records(
         &self,
         task: TaskId,
@@ -39,31 +42,33 @@ pub trait StepStore: Send + Sync + 'static {
     ) -> StoreResult<RecordPage>;
     async fn step_record(&self, task: TaskId, number: u32) -> StoreResult<StepRecord>;
     async fn steps(&self, task: TaskId, selection: StepSelection) -> StoreResult<StepList>;
-    /// All records, with only what a retry is planned from.
+    /// Reads all records, with only the fields that are needed to plan a retry.
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>>;
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize>;
-    /// The cleanups that the task has deferred, oldest first.
+    /// Lists the cleanups that the task has registered, oldest first.
     async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>>;
     /// Counts the task's cleanups, and looks for the one with this id.
     async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals>;
-    /// The retry that carries this task's work on, usually the last of its chain. It may have been
-    /// deleted since.
+    /// Returns the retry that continues this task's work, usually the last in a chain of retries.
+    /// That retry may have been deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
-    /// The child that a retry's record continues.
+    /// For a step that a retry has inherited, returns the child that the step started in the
+    /// earlier task.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
-    /// Whether a record of one of these tasks names this child.
+    /// Returns whether a step record of one of these tasks refers to this child.
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;
-    /// Whether the worker holds a retry that has taken this ended child over from an earlier task.
+    /// Returns whether the worker is running a retry that has inherited this ended child from an
+    /// earlier task.
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
-    /// A task's log with each line's writer, oldest first; with a key, only the lines of that
-    /// record.
+    /// Reads a task's log, oldest line first, with the agent that wrote each line. If `key` is
+    /// given, only the lines of that step are returned.
     async fn log_lines(
         &self,
         task: TaskId,
         key: Option<String>,
     ) -> StoreResult<Vec<(AgentId, LogLine)>>;
-    /// Tasks that wait after an attempt, and that this agent has held or its owner's agents have
-    /// submitted; newest first.
+    /// Lists the tasks that are waiting after an attempt, newest first. A task is listed if this
+    /// agent has worked on it, or if one of the owner's agents submitted it.
     async fn parked_tasks(
         &self,
         agent: AgentId,

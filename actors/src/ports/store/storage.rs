@@ -1,4 +1,5 @@
-//! Stored bytes by owner.
+//! Tracks how many bytes each owner stores, for the storage quotas. Writes add to a running total,
+//! and a periodic recount of the owner's rows corrects that total.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +11,14 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// `None` stands for all ownerless agents and anonymous instances together.
+/// The user whose quota applies. All agents and hosted agent instances without an owner share the
+/// quota of `None`.
 pub type QuotaOwner = Option<UserId>;
 
-/// What a task, an agent or a negotiation counts beside its content, for its other columns, rows
-/// and indexes.
+/// The overhead that is counted for a task, an agent or a negotiation in addition to its content.
+/// It covers other columns, related rows and indexes.
 pub const RECORD_BYTES: usize = 1_024;
-/// Like [`RECORD_BYTES`], for a chunk, a message and other small rows.
+/// The overhead that is counted for a chunk, a message or another small row.
 pub const ROW_BYTES: usize = 128;
 
 #[derive(Clone, Copy, Debug)]
@@ -25,15 +27,16 @@ pub struct Usage {
     pub counted_at: Timestamp,
 }
 
+/// The result of recounting an owner's bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
-    /// The usage when the count began. Bytes added since then stay on top of the count.
+    /// The usage when the recount began. Bytes that were added since then are added to the result.
     pub before: Usage,
     pub bytes: u64,
     pub at: Timestamp,
-    /// When to count again if something changes.
+    /// When to count again if the owner's data changes.
     pub earliest_at: Timestamp,
-    /// When to count again even if nothing changes, since rows expire.
+    /// When to count again even without a change, because rows expire.
     pub due_at: Timestamp,
 }
 
@@ -49,15 +52,16 @@ pub struct UsageTotals {
 #[async_trait]
 pub trait StorageStore: Send + Sync + 'static {
     async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64>;
-    /// Adds bytes to these owners' usage, and brings their next counts forward.
+    /// Adds bytes to these owners' totals, and schedules their next recounts earlier.
     async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()>;
-    /// The owner whose count has been due the longest.
+    /// Returns the owner whose recount is most overdue.
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>>;
-    /// The owner is not due for other nodes before `until`.
+    /// Begins a recount, and keeps other nodes from starting one for this owner before `until`.
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<Usage>;
-    /// Goes over all of an owner's rows.
+    /// Adds up the sizes of all of an owner's rows.
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64>;
-    /// Goes over one end user's turns, also those that a door has made outside a conversation.
+    /// Adds up the turns of one end user, including those that a protocol endpoint has created
+    /// outside a conversation.
     async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage>;
     async fn save_count(&self, owner: QuotaOwner, count: Count) -> StoreResult<()>;
     async fn usage_totals(&self, user_quota: u64) -> StoreResult<UsageTotals>;

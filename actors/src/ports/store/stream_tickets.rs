@@ -22,10 +22,10 @@ pub struct StreamTicket {
     /// The agent that the issuer acted as.
     pub agent: Option<AgentId>,
     pub is_used: bool,
-    /// Extended on use.
+    /// When the ticket expires. Each use extends this time.
     pub expires_at: Timestamp,
-    /// Set if an end user made it. `maker` then means nothing, and `owner` is an id that counts
-    /// that user's tickets.
+    /// Set if an end user created the ticket. In that case, the hash of the issuing credential is
+    /// unused, and `owner` is only an id under which that user's tickets are counted.
     pub end_user: Option<Identity>,
 }
 

@@ -1,4 +1,8 @@
-//! The logs of task streams.
+//! Storage of task streams. A stream is the output of a task, stored as chunks with consecutive
+//! sequence numbers (`seq`).
+//!
+//! Only one node writes to a stream. That node first claims the stream and gets a new *epoch*
+//! (ownership number), and the store rejects writes that have an older epoch.
 
 use std::sync::Arc;
 
@@ -12,15 +16,16 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// The epoch of a stream that a node of a cluster has stored with its task, and has owned since.
+/// The epoch of a stream that a cluster node has owned ever since it created the stream together
+/// with its task.
 pub const CREATED_EPOCH: u64 = 1;
 
-/// How soon a write needs its commit.
+/// How soon a write needs to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// Nobody waits for the commit.
     Unawaited,
-    /// Somebody waits, but would not write again sooner if the commit came sooner.
+    /// A writer waits for the commit, but a faster commit would not make it write again any sooner.
     Paced,
     Urgent,
 }
@@ -28,17 +33,18 @@ pub enum Urgency {
 /// A stream's stored state and latest chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamHead {
-    /// The fencing token of the latest claim; 0 if the stream was never claimed or has ended.
+    /// The epoch of the latest claim, or 0 if the stream was never claimed or has ended.
     pub epoch: u64,
     /// The task, without its input.
     pub task: Task,
-    /// Seq of the newest chunk; 0 if none was ever appended.
+    /// The sequence number of the newest chunk, or 0 if no chunk was ever appended.
     pub last_seq: u64,
     /// The newest chunks, oldest first, up to the requested limits.
     pub newest: Vec<Chunk>,
-    /// First seq the store still has; `last_seq + 1` when it has none.
+    /// The first sequence number that the store still has, or `last_seq + 1` if it has no chunks.
     pub first_seq: u64,
-    /// The node that the stream was moved to because its producer is there.
+    /// The node to which the stream was moved, because the worker that writes it is connected
+    /// there.
     pub producer_node: Option<SmolStr>,
 }
 
@@ -51,12 +57,12 @@ pub struct TaskSteps {
     pub log_lines_max: usize,
 }
 
-/// What commits with the `step` parts of an append.
+/// The data that is committed together with the `step` parts of an append.
 #[derive(Clone, Debug, Default)]
 pub struct Saved {
-    /// For a queued task, the attempt that must still hold it.
+    /// For a queued task, the attempt whose claim must still be valid.
     pub attempt: Option<u32>,
-    /// That of the last step.
+    /// The checkpoint of the last step.
     pub checkpoint: Option<NewCheckpoint>,
     pub steps: Vec<TaskSteps>,
 }
@@ -65,9 +71,9 @@ pub struct Saved {
 #[derive(Clone, Debug)]
 pub struct Append {
     pub task: TaskId,
-    /// From the writer's claim. A stale epoch is fenced off.
+    /// The epoch of the writer's claim. An outdated epoch is rejected.
     pub epoch: u64,
-    /// Contiguous, starting right after the last stored seq.
+    /// The chunks, with consecutive sequence numbers that start right after the last stored chunk.
     pub chunks: Vec<Chunk>,
     /// Whether this moves the task from pending to in progress.
     pub begins_task: bool,
@@ -77,7 +83,8 @@ pub struct Append {
 }
 
 impl Append {
-    /// Bytes of the append's chunks, as [`Chunk::weight`] counts them, and of its records.
+    /// Returns the size in bytes of the append's step records and chunks. Chunks are measured with
+    /// [`Chunk::weight`].
     #[must_use]
     pub fn weight(&self) -> usize {
         let steps = self
@@ -92,13 +99,13 @@ impl Append {
 /// Called once with the outcome of an [`Append`], when it is durable or has failed.
 pub type AppendDone = Box<dyn FnOnce(StoreResult<()>) + Send>;
 
-/// The logs of task streams.
 #[async_trait]
 pub trait StreamStore: Send + Sync + 'static {
-    /// Claims a stream, after all appends already submitted to this store. Returns its head with
-    /// the newest chunks that fit the limits. The new epoch exceeds all earlier ones in the
-    /// database, and older epochs are fenced off even if the new owner never writes. An ended
-    /// task's stream is read-only: it is not claimed, and the epoch is 0.
+    /// Claims a stream, after all appends that were already submitted to this store. Returns the
+    /// stream's head, with the newest chunks that fit the limits. The new epoch is higher than all
+    /// earlier epochs in the database, and writes with older epochs are rejected even if the new
+    /// owner never writes. The stream of an ended task is read-only, so it is not claimed and its
+    /// epoch is 0.
     async fn claim_stream(
         &self,
         task: TaskId,
@@ -112,16 +119,17 @@ pub trait StreamStore: Send + Sync + 'static {
         chunks_max: usize,
         bytes_max: usize,
     ) -> StoreResult<StreamHead>;
-    /// Records which node should own a stream, after the owner's appends. Returns `false` and does
-    /// not, if the epoch is stale or a node runs that knows no such rule.
+    /// Records which node should own a stream, after the current owner's pending appends. Returns
+    /// `false` and changes nothing if the epoch is outdated, or if a node of an older release would
+    /// ignore this record.
     async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr)
     -> StoreResult<bool>;
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;
-    /// Queues an append, waiting only for queue capacity. `done` is called once the chunks are
-    /// durable, for each task in submission order.
+    /// Queues an append, and waits only for capacity in the queue. `done` is called once the chunks
+    /// are durable. For each task, these calls happen in the order of submission.
     async fn append_chunks(&self, append: Append, done: AppendDone);
-    /// Chunks with `after < seq <= upto`, oldest first, up to about `bytes_max`. Returns at least
-    /// one if any exists.
+    /// Returns the chunks with `after < seq <= upto`, oldest first, up to about `bytes_max` bytes.
+    /// Returns at least one chunk if any exists.
     async fn read_chunks(
         &self,
         task: TaskId,
@@ -129,13 +137,13 @@ pub trait StreamStore: Send + Sync + 'static {
         upto: u64,
         bytes_max: usize,
     ) -> StoreResult<Vec<Chunk>>;
-    /// Looks up chunk seqs by idempotency key. Unknown keys are omitted.
+    /// Looks up the sequence numbers of chunks by idempotency key. Unknown keys are omitted.
     async fn seqs_of_keys(
         &self,
         task: TaskId,
         keys: &[SmolStr],
     ) -> StoreResult<Vec<(SmolStr, u64)>>;
-    /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, each task's
-    /// oldest first. Returns the number deleted, 0 once none are left.
+    /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, starting with
+    /// each task's oldest chunks. Returns the number deleted, which is 0 when none is left.
     async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

@@ -1,4 +1,9 @@
-//! Storage of task channels: the chunks of both directions, progress and checkpoints.
+//! Storage of task channels. A task channel has two streams of chunks: input from the client to the
+//! provider, and output in the other direction. It also carries the provider's progress and
+//! checkpoints.
+//!
+//! The sender chooses each chunk's sequence number (`seq`), and chunks may arrive out of order. The
+//! store therefore also numbers the chunks in the order of their arrival.
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
@@ -19,12 +24,13 @@ pub struct ChannelState {
     pub input: StreamState,
     pub output: StreamState,
     pub checkpoint: Option<Checkpoint>,
-    /// The agents notified of the client's stream and of the provider's. `None`: the stream began
-    /// before this was recorded.
+    /// The agents that have been notified of the input stream and of the output stream. An entry is
+    /// `None` if the stream began before notifications were recorded.
     pub heard_by: [Option<AgentId>; 2],
 }
 
-/// In `heard_by`: no agent has been notified of the stream yet.
+/// The placeholder in [`ChannelState::heard_by`] for a stream of which no agent has been notified
+/// yet.
 pub const NOBODY: AgentId = AgentId::from_bytes([0; 16]);
 
 impl ChannelState {
@@ -36,49 +42,51 @@ impl ChannelState {
         }
     }
 
-    /// Whether `agent` has yet to be notified of a stream; `false` if unknown.
+    /// Returns whether `agent` has yet to be notified of a stream. Returns `false` if this is
+    /// unknown.
     #[must_use]
     pub fn is_new_to(&self, agent: AgentId, direction: Direction) -> bool {
         let [input, output] = self.heard_by;
-        let heard_by = if direction == Direction::Input {
+        let notified_agent = if direction == Direction::Input {
             input
         } else {
             output
         };
-        heard_by.is_some_and(|heard_by| heard_by != agent)
+        notified_agent.is_some_and(|notified_agent| notified_agent != agent)
     }
 }
 
-/// A stored chunk, with its number in the order of arrival, from 1.
+/// A stored chunk with its arrival number. Arrival numbers start at 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredChunk {
     pub nth: u64,
     pub chunk: ChannelChunk,
 }
 
-/// Which chunks, and in which order.
+/// Selects chunks, and the order in which they are returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkRange {
-    /// In seq order, after `after` (all if `None`).
+    /// The chunks with a sequence number above `after`, or all chunks if it is `None`, in sequence
+    /// order.
     BySeq {
         after: Option<u64>,
         /// Chunks with a higher arrival number are excluded.
         nth_max: u64,
     },
-    /// Out-of-order chunks: those with a seq between `after` and `than` that arrived after chunk
-    /// `than`.
+    /// The chunks that arrived out of order: their sequence number is between `after` and
+    /// `before_seq`, but they arrived later than the chunk with the sequence number `before_seq`.
     Late {
         than: u64,
         after: Option<u64>,
         /// Chunks with a higher arrival number are excluded.
         nth_max: u64,
     },
-    /// In arrival order, after arrival number `after`.
+    /// The chunks with an arrival number above `after`, in arrival order.
     ByArrival { after: u64 },
 }
 
 impl ChunkRange {
-    /// The rest of the range after `last`.
+    /// Returns the rest of the range after the chunk `last`.
     #[must_use]
     pub fn behind(self, last: &StoredChunk) -> Self {
         let seq = Some(last.chunk.seq);
@@ -103,20 +111,21 @@ pub struct CloseStream {
     pub task: TaskId,
     pub direction: Direction,
     pub by: AgentId,
-    /// The stream's state at validation.
+    /// The stream's state when the request was validated.
     pub checked: StreamState,
-    /// The result of validation.
+    /// The result of that validation.
     pub closing: Closing,
 }
 
-/// An inner `Err` is a rejection that changed nothing.
+/// In these methods, an inner `Err` is a rejected request, which has changed nothing.
 #[async_trait]
 pub trait TaskChannelStore: Send + Sync + 'static {
     async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState>;
     /// The newest checkpoint of a task.
     async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>>;
-    /// Adds chunks of any tasks in order, in one transaction, following
-    /// [`muster_protocol::tasks::channel::batch::Batch`]. A provider's chunk starts its task.
+    /// Adds the chunks of any number of tasks in order, in one transaction, following
+    /// [`muster_protocol::tasks::channel::batch::Batch`]. A chunk from the provider also starts its
+    /// task.
     async fn put_channel_chunks(
         &self,
         puts: Vec<PutChunk>,
@@ -132,7 +141,8 @@ pub trait TaskChannelStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<StoredChunk>>;
     /// Records that an agent was notified of a stream.
     async fn note_heard(&self, task: TaskId, direction: Direction, by: AgentId) -> StoreResult<()>;
-    /// `Conflict`: the stream has changed since `close.checked`.
+    /// Closes one stream of a channel. Fails with `Conflict` if the stream has changed since the
+    /// request was validated.
     async fn close_channel_stream(
         &self,
         close: CloseStream,

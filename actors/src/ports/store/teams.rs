@@ -1,4 +1,4 @@
-//! Storage of teams and their entries.
+//! Storage of teams, which are named groups of agents, and of the entries that their members post.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TeamId};
@@ -10,18 +10,20 @@ use super::{Page, PageRequest, StoreResult};
 
 #[async_trait]
 pub trait TeamStore: Send + Sync + 'static {
-    /// Adds a team, unless its owner has made `teams_max`.
+    /// Adds a team, unless its owner has already created `teams_max` teams.
     async fn create_team(&self, team: Team, teams_max: usize) -> StoreResult<()>;
     async fn team(&self, id: TeamId) -> StoreResult<Team>;
-    /// The owner's team that has `key` as its `created_with`, unless it is older than `since`.
+    /// Returns the owner's team whose `created_with` equals the idempotency key `key`, unless that
+    /// team is older than `since`.
     async fn team_created_with(
         &self,
         owner: AgentId,
         key: u64,
         since: Timestamp,
     ) -> StoreResult<Option<Team>>;
-    /// Stores the next version of a team and adds `entries`, retaining the newest within
-    /// `count_max` and `bytes_max`. `Conflict`: the stored version is not the preceding one.
+    /// Stores the next version of a team and adds `entries`. Only the newest entries within
+    /// `count_max` and `bytes_max` are retained. Fails with `Conflict` if the stored version is not
+    /// the preceding one.
     async fn save_team(
         &self,
         team: Team,
@@ -32,13 +34,13 @@ pub trait TeamStore: Send + Sync + 'static {
     ) -> StoreResult<()>;
     /// The teams an agent belongs to.
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>>;
-    /// A team's entries, optionally of one kind. With `terms`, only knowledge entries that match
-    /// all of them.
+    /// Lists a team's entries, optionally only those of one kind. If there are `search_terms`, only
+    /// the knowledge entries that match all of them are listed.
     async fn team_entries(
         &self,
         team: TeamId,
         kind: Option<EntryKind>,
-        terms: Vec<String>,
+        search_terms: Vec<String>,
         page: PageRequest,
     ) -> StoreResult<Page<Entry>>;
     /// Indexes up to `limit` entries that predate the search index. Returns the number indexed.

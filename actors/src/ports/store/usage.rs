@@ -1,4 +1,4 @@
-//! Storage of what tasks have used.
+//! Storage of the amounts that tasks have used, such as tokens.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
 use super::StoreResult;
 
-/// A report, with its task and its sender.
+/// A usage report, with its task and the agent that sent it.
 #[derive(Clone, Debug)]
 pub struct Reported {
     pub task: TaskId,
@@ -22,26 +22,29 @@ pub struct Reported {
 
 #[async_trait]
 pub trait UsageStore: Send + Sync + 'static {
-    /// Decides about the reports in order, and counts them for their tasks, budgets and rules. One
-    /// fails with `Locked` if another transaction keeps a lock that it needs.
+    /// Decides about the reports in order, and adds their amounts to their tasks, budgets and
+    /// rules. A report fails with `Locked` if another transaction holds a lock that the report
+    /// needs.
     async fn report_usage(
         &self,
         reports: Vec<Reported>,
         now: Timestamp,
     ) -> StoreResult<Vec<StoreResult<Verdict>>>;
 
-    /// A task whose budget has no room for the price of this new one. A budget that fails comes
-    /// before one that waits.
+    /// Returns a task whose budget would be exceeded by the price of this new task. A budget that
+    /// fails its task is preferred over one that waits.
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
 
-    /// Leaves `budget` out. Without `with_tree`, no children are looked for.
+    /// Reads a task's usage, without filling in `budget`. Descendants are included only if
+    /// `with_tree` is set.
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;
 
-    /// What the tasks with this tag id have used together with their descendants.
+    /// Returns the combined usage of the tasks with this tag id and their descendants.
     async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts>;
 
-    /// The usage of a user's tasks, of an ownerless agent's, or of everybody's. `LimitReached`: the
-    /// sums are too many.
+    /// Adds up the usage of one owner's tasks, or of all tasks if `owner` is `None`. The owner is a
+    /// user, or an agent without a user. Fails with `LimitReached` if the result would have too
+    /// many rows.
     async fn usage_sums(
         &self,
         owner: Option<[u8; 16]>,

@@ -1,5 +1,5 @@
-//! Storage of webhooks and deliveries. A delivery is queued in the transaction that causes its
-//! event: see `create_task`, `finish_task` and the like in the backends.
+//! Storage of webhooks and their deliveries. A delivery is queued in the transaction that causes
+//! its event, such as `create_task` or `finish_task`.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::Owner;
@@ -12,9 +12,9 @@ use super::{Page, PageRequest, StoreResult};
 /// The webhooks that a caller may read and delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WebhookScope {
-    /// All webhooks; for the operator.
+    /// All webhooks. This is the operator's scope.
     Everybody,
-    /// An agent's, or a user's own.
+    /// The webhooks that this agent or user owns directly.
     Of(Owner),
     /// A user's own webhooks, and those of the user's agents.
     Under(UserId),
@@ -33,7 +33,7 @@ pub struct Claim {
 pub struct Settled {
     pub delivery: DeliveryId,
     pub event: String,
-    /// Starts at 1.
+    /// The number of the attempt, starting at 1.
     pub attempt: u32,
     pub attempted: Attempted,
     pub next: Next,
@@ -48,7 +48,7 @@ pub struct Settled {
 pub struct AttemptEntry {
     pub delivery: DeliveryId,
     pub event: String,
-    /// Starts at 1.
+    /// The number of the attempt, starting at 1.
     pub attempt: u32,
     pub attempted: Attempted,
     /// `delivered`, `retry` or `dead`.
@@ -58,30 +58,30 @@ pub struct AttemptEntry {
 /// Webhooks, their pending deliveries and their attempt logs.
 #[async_trait]
 pub trait WebhookStore: Send + Sync + 'static {
-    /// Adds a webhook, unless its owner has `webhooks_max`. Returns it as stored, with the expiry
-    /// of the credential that created it. `NotFound`: that credential is no longer live, or its
-    /// agent is stopped.
+    /// Adds a webhook, unless its owner already has `webhooks_max`. Returns the stored webhook,
+    /// which expires with the credential that created it. Fails with `NotFound` if that credential
+    /// is no longer live, or if its agent is suspended or banned.
     async fn create_webhook(&self, webhook: Webhook, webhooks_max: usize) -> StoreResult<Webhook>;
     /// Webhooks, oldest first.
-    async fn webhooks(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>>;
-    async fn webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook>;
+    async fn webhooks(&self, scope: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>>;
+    async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook>;
     /// Deletes a webhook and its pending deliveries.
-    async fn delete_webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()>;
+    async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()>;
     /// Queues a delivery for one webhook, regardless of its subscriptions.
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()>;
-    /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. No tenant
-    /// gets more than `share` leases at once. The claims are identified by `lease` and expire at
-    /// `until`.
+    /// Leases the oldest due delivery of each webhook that has no lease yet, up to `limit` in
+    /// total. No tenant gets more than `per_tenant_max` leases at once. The leases have the id
+    /// `lease`, and expire at `until`.
     async fn claim_deliveries(
         &self,
         now: Timestamp,
         lease: u64,
         until: Timestamp,
         limit: usize,
-        share: usize,
+        per_tenant_max: usize,
     ) -> StoreResult<Vec<Claim>>;
-    /// Whether the webhook is still live, the delivery is still pending, and no other sender has
-    /// claimed it.
+    /// Returns whether the webhook is still live, the delivery is still pending, and no other
+    /// sender has leased it.
     async fn is_claimed(
         &self,
         webhook: WebhookId,
@@ -89,13 +89,13 @@ pub trait WebhookStore: Send + Sync + 'static {
         lease: u64,
         now: Timestamp,
     ) -> StoreResult<bool>;
-    /// Records an attempt and releases the lease. `Conflict`: the lease was lost; the new holder
-    /// records its own result.
+    /// Records an attempt and releases the lease. Fails with `Conflict` if another sender has taken
+    /// over the lease, in which case that sender records its own result.
     async fn settle_delivery(
         &self,
         webhook: WebhookId,
         lease: u64,
-        settled: Settled,
+        result: Settled,
     ) -> StoreResult<()>;
     /// Recent attempts, newest first.
     async fn attempts_of(&self, webhook: WebhookId, limit: usize)

@@ -1,4 +1,9 @@
-//! Storage of work queues.
+//! Storage of the work queues.
+//!
+//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
+//! capability, ordered by position. A *batch* is one transaction that changes many jobs. A claim by
+//! a connected worker refers to a *holder*, which is the row to which the worker's node writes its
+//! heartbeat.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +25,7 @@ use smol_str::SmolStr;
 
 use super::{NewMessage, Page, PageRequest, StoreResult};
 
-/// What is stored together with a child that was not created by a plain request.
+/// The hiring or handoff that created a child task, which is stored together with the child.
 pub enum ChildOrigin {
     Hiring(Hiring),
     Handoff(Box<(NewMessage, Handoff)>),
@@ -31,16 +36,16 @@ pub enum ChildOrigin {
 pub struct Orphan {
     pub task: TaskId,
     pub holder: u64,
-    /// What the claim's socket held.
+    /// The claims that the worker's socket had.
     pub load: Load,
 }
 
-/// What may be due before a time, and when.
+/// The work that may be due before a given time.
 #[derive(Clone, Debug)]
 pub struct DueWork {
-    /// Earliest first.
+    /// The jobs with their due times, earliest first.
     pub jobs: Vec<(TaskId, Timestamp)>,
-    /// The first of the rules' allowances.
+    /// The earliest time at which one of the rules' limit counters must be checked.
     pub allowance_at: Option<Timestamp>,
 }
 
@@ -58,7 +63,8 @@ pub struct LaneCount {
     pub oldest_at: Option<Timestamp>,
 }
 
-/// A group at `/v1` whose messages are queued.
+/// A consumer group of a realtime channel (`/v1`). Its messages are queued, so that only one member
+/// processes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct WorkGroup {
     pub lane: Lane,
@@ -69,15 +75,17 @@ pub struct WorkGroup {
 
 #[async_trait]
 pub trait WorkStore: Send + Sync + 'static {
-    /// Like `create_task`, for [`Job::new_task`]. Returns the task's position if it waits for a
-    /// worker. No job of its lane waits below position `floor`.
-    async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>>;
+    /// Works like `create_task` for a queued task, which [`Job::new_task`] builds. Returns the
+    /// task's position if it waits for a worker. `min_position` is a lower bound on the positions
+    /// in its lane.
+    async fn queue_task(&self, job: Box<Job>, min_position: i64) -> StoreResult<Option<i64>>;
 
-    /// Locks what a batch concerns, has `muster-protocol`'s assigner decide, and writes the result.
-    /// Tasks end and payments settle in the same transaction.
+    /// Locks the rows that a batch affects, runs the assigner of `muster-protocol`, and writes the
+    /// result. Tasks end and payments are settled in the same transaction.
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult>;
 
-    /// Applies a batch that adds one child, and stores the origin if the parent accepts that child.
+    /// Applies a batch that adds one child, and also stores `origin` if the parent accepts the
+    /// child.
     async fn apply_batch_with_origin(
         &self,
         batch: Arc<Batch>,
@@ -86,22 +94,24 @@ pub trait WorkStore: Send + Sync + 'static {
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork>;
 
-    /// Claims of other holders that were last seen before `before` or share `name`. Deletes those
-    /// without claims.
+    /// Returns the claims of dead holders, and deletes the dead holders that have no claims. A
+    /// holder other than `own_holder_id` is dead if it was last seen before `before`, or if its
+    /// node is called `node_name`.
     async fn orphans(
         &self,
-        me: u64,
+        own_holder_id: u64,
         before: Timestamp,
-        name: SmolStr,
+        node_name: SmolStr,
         limit: usize,
     ) -> StoreResult<Vec<Orphan>>;
 
-    /// The lowest position of each of `lanes` that has waiting work. With `named`, also returns 0
-    /// for providers with pending tasks.
+    /// Returns the lowest position of each of `lanes` that has waiting jobs. With
+    /// `include_addressed`, also returns 0 for the lane of each agent that has pending tasks
+    /// addressed to it.
     async fn lowest_positions(
         &self,
         lanes: Vec<Lane>,
-        named: bool,
+        include_addressed: bool,
     ) -> StoreResult<Vec<(Lane, i64)>>;
 
     /// A page of the lanes that have waiting work.
@@ -110,14 +120,14 @@ pub trait WorkStore: Send + Sync + 'static {
     /// The tasks at the front of a lane.
     async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>>;
 
-    /// Jobs that wait from position `floor` on. Capped at [`super::COUNTED_MAX`].
-    async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64>;
+    /// Counts the jobs that wait at `min_position` or later, up to [`super::COUNTED_MAX`].
+    async fn count_waiting(&self, lane: Lane, min_position: i64) -> StoreResult<u64>;
 
-    /// How much open work a user, an agent without an owner or an app has.
+    /// Counts the open jobs of an owner, which is a user, an agent without a user, or an app.
     async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64>;
 
-    /// Counts for `lanes` and for the lanes where `owner` has work. Empty lanes, and those of named
-    /// providers, are omitted.
+    /// Returns the counts for `lanes`, and for the lanes in which `owner` has tasks. Empty lanes
+    /// are omitted, and so are the lanes of tasks that are addressed to one agent.
     async fn lane_counts(
         &self,
         owner: [u8; 16],
@@ -125,6 +135,7 @@ pub trait WorkStore: Send + Sync + 'static {
         page: PageRequest,
     ) -> StoreResult<Page<LaneCount>>;
 
+    /// Reads these agents, with the facts that determine which tasks they may claim.
     async fn candidates(
         &self,
         agents: Vec<AgentId>,
@@ -138,20 +149,21 @@ pub trait WorkStore: Send + Sync + 'static {
         agents: Vec<AgentId>,
     ) -> StoreResult<Vec<AgentId>>;
 
-    /// The claims of these agents on tasks that name no provider, each with its capability.
+    /// Returns the tasks that these agents have claimed, each with its agent and capability. Tasks
+    /// that are addressed to one agent are left out.
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>>;
 
     /// Records that a member has joined its team's channel. Returns `true` the first time.
     async fn note_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool>;
 
-    /// Tasks of a client, or of a user's agents, that ran out of tries or time and were not
-    /// retried.
-    async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>>;
+    /// Lists the tasks of a client, or of a user's agents, that ran out of tries or time and have
+    /// not been retried.
+    async fn dead_letters(&self, owner: Owner, page: PageRequest) -> StoreResult<Page<Task>>;
 
-    /// Records that a group has a member. `LimitReached`: the group is new, and its app has
-    /// `groups_max`.
+    /// Records that a consumer group has a member. Fails with `LimitReached` if the group is new
+    /// and its app already has `groups_max` groups.
     async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()>;
 
-    /// Groups that had a member since a time.
+    /// Lists the consumer groups that have had a member since this time.
     async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<WorkGroup>>;
 }

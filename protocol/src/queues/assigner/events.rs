@@ -1,5 +1,7 @@
-//! Where a batch meets events from outside. It has the task's lock when it stores one and when it
-//! parks the task, so whichever comes second wakes the task.
+//! Delivers external events, such as a payment provider's webhook, to the tasks that wait for them.
+//!
+//! An event can arrive just as its task starts to wait. Both operations lock the task, so the
+//! second one sees the first and wakes the task.
 
 use std::sync::Arc;
 
@@ -11,22 +13,29 @@ use crate::tasks::events::inbox::{Arrival, Delivery};
 use crate::tasks::lifecycle::event::{Event, Signal};
 
 impl Assigner<'_> {
-    /// A direct task stays one, since it cannot be parked.
-    pub(super) fn deliver(&mut self, id: TaskId, event: &Arc<NewEvent>) -> Result<u32, Refusal> {
-        let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
+    /// Stores an external event and wakes the task if it waits for that event. A direct task (one
+    /// that bypasses the queues) never waits for events, so it needs no queue entry here.
+    pub(super) fn deliver(
+        &mut self,
+        task_id: TaskId,
+        event: &Arc<NewEvent>,
+    ) -> Result<u32, Refusal> {
+        let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
         let task = job.task().ok_or(ErrorCode::NotFound)?;
         let provider = task.provider;
-        let arrival = self
-            .inboxes
-            .entry(id)
-            .or_default()
-            .add(event, task, &self.batch.limits)?;
+
+        let arrival =
+            self.inboxes
+                .entry(task_id)
+                .or_default()
+                .add(event, task, &self.batch.limits)?;
+
         if matches!(arrival, Arrival::New(_)) {
             job.take_signal(Signal::Event(event.name.clone()), self.batch.now);
         }
 
         self.result.deliveries.push(Delivery {
-            task: id,
+            task: task_id,
             provider,
             event: event.clone(),
             arrival,
@@ -34,13 +43,15 @@ impl Assigner<'_> {
         Ok(job.work.attempt)
     }
 
-    /// Wakes a task that was just parked for an event which had come while the request was on its
-    /// way.
-    pub(super) fn wake_if_unseen(&mut self, id: TaskId, event: &Event) {
-        let unseen = event
+    /// Wakes a task that has just started to wait, if the awaited event arrived while the worker's
+    /// request was in flight.
+    pub(super) fn wake_if_unseen(&mut self, task_id: TaskId, event: &Event) {
+        let unseen_event_name = event
             .awaited_events()
-            .and_then(|awaited| self.inboxes.get(&id)?.unseen(awaited));
-        if let Some((name, job)) = unseen.zip(self.jobs.get_mut(&id)) {
+            .and_then(|awaited| self.inboxes.get(&task_id)?.unseen(awaited));
+        if let Some(name) = unseen_event_name
+            && let Some(job) = self.jobs.get_mut(&task_id)
+        {
             job.take_signal(Signal::Event(name.clone()), self.batch.now);
         }
     }

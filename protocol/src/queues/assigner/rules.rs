@@ -1,5 +1,9 @@
-//! Where a batch asks the owners' rules: before a claim, after its end, and for the jobs in wait
-//! lanes.
+//! Enforces the owners' concurrency, rate and spending rules while a batch (one transaction over
+//! many queued jobs) assigns jobs to workers.
+//!
+//! Each limit has a counter in the store. The assigner first requests the counters that it needs,
+//! and the store then locks and reads them. A job that would exceed a limit moves to a *wait lane*,
+//! a separate queue in which the job stays until the limit has capacity again.
 
 use std::collections::HashSet;
 
@@ -15,7 +19,8 @@ use crate::tasks::lifecycle::machine::claim_lost;
 use crate::tasks::lifecycle::state::Phase;
 use crate::tasks::position::Place;
 
-/// A call begins a claim if the last has expired, or if the task names its provider.
+/// Returns whether an event can give a worker a new claim. A worker's call does so if the previous
+/// claim has expired, or if the task names that worker's agent as its provider.
 const fn may_claim(event: &Event) -> bool {
     matches!(
         event,
@@ -24,42 +29,44 @@ const fn may_claim(event: &Event) -> bool {
 }
 
 impl Assigner<'_> {
-    /// Asks for the allowances that the events about these jobs need.
+    /// Requests the limit counters that are needed to apply the batch's events to these jobs.
     pub fn want_allowances_for_events(&mut self, jobs: &[Job]) {
         if self.admission.rules().sets.is_empty() {
             return;
         }
 
-        let claiming = self
+        let claim_events = self
             .batch
             .events
             .iter()
             .filter(|(_, event)| may_claim(event));
-        let claiming: HashSet<TaskId> = claiming.map(|(id, _)| *id).collect();
-        for job in jobs
-            .iter()
-            .filter(|job| claiming.contains(&job.id) && !job.work.status().is_final())
-        {
-            if !self.admission.has_claim(job) {
+        let claimable_task_ids: HashSet<TaskId> =
+            claim_events.map(|(task_id, _)| *task_id).collect();
+        for job in jobs {
+            let may_be_claimed =
+                claimable_task_ids.contains(&job.id) && !job.work.status().is_final();
+            if may_be_claimed && !self.admission.has_claim(job) {
                 self.admission.want(job, Purpose::Decide);
             }
         }
 
-        // Allowances that are locked in one go are locked in the same order on all nodes.
+        // Counters that are locked together are locked in the same order on every node, which
+        // prevents deadlocks. Therefore, the counters that the batch will need later are requested
+        // now too.
         if self.admission.has_wanted() {
-            let claimed = jobs.iter().filter(|job| job.work.held().is_some());
-            claimed
-                .chain(self.batch.additions())
-                .for_each(|job| self.admission.want(job, Purpose::Decide));
+            let claimed_jobs = jobs.iter().filter(|job| job.work.held().is_some());
+            for job in claimed_jobs.chain(self.batch.additions()) {
+                self.admission.want(job, Purpose::Decide);
+            }
         }
     }
 
-    /// Asks for the allowances of the claims that the events have ended, of the rules' questions,
-    /// and of the new jobs.
+    /// Requests the limit counters of new jobs, of jobs whose claim has just ended, and of jobs
+    /// that have asked their owner to raise a rule's budget.
     pub fn want_allowances_after_events(&mut self) {
         for job in self.jobs.values().chain(&self.batch.new_jobs) {
-            let has_asked = job.work.waits.budget.rule_question.is_some();
-            if has_asked || self.admission.may_leave_tickets(job) {
+            let has_budget_question = job.work.waits.budget.rule_question.is_some();
+            if has_budget_question || self.admission.may_leave_tickets(job) {
                 self.admission.want(job, Purpose::Change);
             } else if job.as_created.is_some() || self.admission.has_lost_claim(job) {
                 self.admission.want(job, Purpose::Decide);
@@ -67,7 +74,7 @@ impl Assigner<'_> {
         }
     }
 
-    /// Counts the room that the events have made.
+    /// Updates the limit counters with the capacity that the batch's events have freed.
     pub fn count_new_room(&mut self) {
         for job in self.jobs.values() {
             self.admission.close_question(job);
@@ -80,6 +87,8 @@ impl Assigner<'_> {
         }
     }
 
+    /// Expires the requests to raise a rule's budget that have become obsolete, because the rule
+    /// has changed.
     pub(super) fn expire_needless_questions(&mut self) {
         for job in self
             .jobs
@@ -93,113 +102,124 @@ impl Assigner<'_> {
     }
 
     pub fn want_allowances_for_rows(&mut self, rows: &[(Place, Option<Job>)]) {
-        rows.iter()
-            .filter_map(|(_, job)| job.as_ref())
-            .for_each(|job| self.admission.want(job, Purpose::Choose));
+        for job in rows.iter().filter_map(|(_, job)| job.as_ref()) {
+            self.admission.want(job, Purpose::Choose);
+        }
     }
 
-    /// Treats the rows whose allowances another transaction has as if they were locked. Returns the
-    /// position of the first.
+    /// Removes the job from each row whose limit counters another transaction has locked, as if the
+    /// job itself were locked. Returns the queue position of the first such row.
     pub fn skip_undecidable(&mut self, rows: &mut [(Place, Option<Job>)]) -> Option<i64> {
-        let mut first = None;
+        let mut first_skipped = None;
         for ((position, _), job) in rows {
             if job.take_if(|job| !self.admission.can_decide(job)).is_some() {
-                first.get_or_insert(*position);
+                first_skipped.get_or_insert(*position);
             }
         }
-        first
+        first_skipped
     }
 
-    /// Refuses an event that would give its worker a claim for which a rule has no room.
-    pub(super) fn check_rules(&mut self, id: TaskId, event: &Event) -> Result<(), Refusal> {
+    /// Rejects an event that would give a worker a claim that exceeds a rule's limit.
+    pub(super) fn check_rules(&mut self, task_id: TaskId, event: &Event) -> Result<(), Refusal> {
         let Some(job) = self
             .jobs
-            .get_mut(&id)
+            .get_mut(&task_id)
             .filter(|job| may_claim(event) && job.work.held().is_none())
         else {
             return Ok(());
         };
 
         let is_counted = self.admission.has_claim(job) || job.work.status().is_final();
-        let Some(full) = self.admission.full_for(job).filter(|_| !is_counted) else {
+        let Some(exhausted_limit) = self.admission.full_for(job) else {
             return Ok(());
         };
-
-        // Any other refusal comes first, and a result needs no room.
-        let mut tried = job.clone();
-        if tried.apply(event, self.batch.now, 0).is_err() || tried.work.held().is_none() {
+        if is_counted {
             return Ok(());
         }
-        if tried.work.attempt == job.work.attempt {
+
+        // A trial run shows whether the event needs capacity at all. It needs none if it fails for
+        // another reason, or if it leaves the job unclaimed, as a final result does.
+        let mut trial_job = job.clone();
+        if trial_job.apply(event, self.batch.now, 0).is_err() || trial_job.work.held().is_none() {
+            return Ok(());
+        }
+        if trial_job.work.attempt == job.work.attempt {
             return Err(claim_lost(job.work.attempt));
         }
 
-        // A named provider that was sent the task is at work already.
+        // A provider that has been sent the task directly is already working on it, so the call is
+        // allowed.
         if !matches!(event, Event::Claim(..)) && !job.is_limited() {
             return Ok(());
         }
 
-        // A named provider is then sent the task again when it is admitted.
+        // The job moves to a wait lane. If the task names its provider, the task is sent to that
+        // provider again when it leaves the wait lane.
         if job.work.phase == Phase::Queued {
-            job.take_signal(self.admission.limit(job, full), self.batch.now);
+            job.take_signal(self.admission.limit(job, exhausted_limit), self.batch.now);
         }
-        Err(Refusal::new(ErrorCode::HeldByRule).with("rule", full.name))
+        Err(Refusal::new(ErrorCode::HeldByRule).with("rule", exhausted_limit.name))
     }
 
-    /// Moves a queued job to its wait lane if a rule has no room for it. Returns whether it has.
+    /// Moves a queued job to its wait lane if the job would exceed a rule's limit. Returns whether
+    /// the job was moved.
     pub(super) fn limit(&mut self, job: &mut Job) -> bool {
         let is_new = job.as_created.is_some();
-        let full = if is_new {
+        let exhausted_limit = if is_new {
             self.admission.full_for_new(job)
         } else {
             self.admission.full_for(job)
         };
-        let Some(full) = full else { return false };
+        let Some(exhausted_limit) = exhausted_limit else {
+            return false;
+        };
 
-        // It was the first of its wait lane, and another job has taken the room that it was
-        // admitted for.
+        // A job that has already waited for a rule returns to the front of its wait lane. It had
+        // been released, but another job took the capacity first.
         job.goes_first = job.work.waits.rule.is_some();
-        job.take_signal(self.admission.limit(job, full), self.batch.now);
+        job.take_signal(self.admission.limit(job, exhausted_limit), self.batch.now);
         true
     }
 
-    /// Chooses among the first wait lanes of an allowance, and says how many rows to read from
+    /// Chooses which of a limit counter's first wait lanes to serve, and how many rows to read from
     /// each.
     pub fn choose_wait_lanes(
         &mut self,
-        id: AllowanceId,
+        counter_id: AllowanceId,
         mut lanes: Vec<WaitLane>,
     ) -> Vec<(WaitLane, usize)> {
-        let has_left = |id: &mut TaskId| {
+        let has_left_queue = |task_id: &mut TaskId| {
             self.jobs
-                .get(id)
+                .get(task_id)
                 .is_some_and(|job| job.work.phase != Phase::Queued)
         };
         for lane in &mut lanes {
-            lane.admitted.take_if(has_left);
+            lane.admitted.take_if(has_left_queue);
         }
-        self.admission.choose(id, lanes)
+
+        self.admission.choose(counter_id, lanes)
     }
 
-    /// Admits the rows at a wait lane's front for which the rules have room.
+    /// Moves the jobs at the front of a wait lane back to their normal queue, as far as the rules
+    /// allow.
     pub fn serve_wait_lane(
         &mut self,
-        lane: WaitLane,
-        limit: usize,
+        wait_lane: WaitLane,
+        row_limit: usize,
         mut rows: Vec<(Place, Option<Job>)>,
     ) {
         if self.skip_undecidable(&mut rows).is_some() {
-            return self.admission.postpone(&lane);
+            return self.admission.postpone(&wait_lane);
         }
 
-        let stored = rows.into_iter().filter_map(|(_, job)| job);
-        // The batch may have a newer state of a job.
-        let mut jobs: Vec<Job> = stored
+        let stored_jobs = rows.into_iter().filter_map(|(_, job)| job);
+        // If this batch has already changed a job, the changed job replaces the stored one.
+        let mut jobs: Vec<Job> = stored_jobs
             .map(|job| self.jobs.get(&job.id).cloned().unwrap_or(job))
             .collect();
-        jobs.retain(|job| job.work.phase == Phase::Limited(lane.lane));
+        jobs.retain(|job| job.work.phase == Phase::Limited(wait_lane.lane));
 
-        let signals: Vec<Signal> = self.admission.serve(lane, limit, &jobs);
+        let signals: Vec<Signal> = self.admission.serve(wait_lane, row_limit, &jobs);
         for (mut job, signal) in jobs.into_iter().zip(signals) {
             job.take_signal(signal, self.batch.now);
             self.jobs.insert(job.id, job);

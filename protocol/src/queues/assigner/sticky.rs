@@ -1,10 +1,11 @@
-//! Keeps a queued job for the worker on which its work last ran.
+//! Implements sticky workers: a queued task is reserved, for a limited time, for the worker process
+//! that last ran the task or its conversation.
 //!
-//! Such a job stays in its lane, where other workers skip it. It needs no timer, because each
-//! node's poll looks at skipped jobs again.
+//! A reserved task stays in its queue, where other workers skip it. The reservation needs no timer,
+//! because each node regularly polls its queues and looks at skipped tasks again.
 //!
-//! The task's record and the conversation's row store the name of the last worker. Nodes learn from
-//! pubsub topics which sticky workers are connected.
+//! The name of the last worker is stored in the task's record and in the conversation's row. Nodes
+//! learn through pubsub topics which sticky workers are connected.
 
 use super::Assigner;
 use crate::tasks::lifecycle::event::Effect;
@@ -12,19 +13,24 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::last_worker::LastWorker;
 
 impl Assigner<'_> {
-    /// The worker of the job's last attempt. For a new turn, this is the worker that last ran a
-    /// turn of its conversation.
+    /// Returns the worker of the job's last attempt. For a new turn of a conversation, returns the
+    /// worker that ran the conversation's previous turn.
     pub(super) fn previous_worker<'j>(&'j self, job: &'j Job) -> Option<&'j LastWorker> {
         job.record()?.last_worker().or_else(|| {
-            let conversation = job.turn_of().filter(|_| job.work.attempt == 0)?;
+            if job.work.attempt != 0 {
+                return None;
+            }
+
+            let conversation_id = job.turn_of()?;
             self.relations
                 .conversations
-                .get(&conversation)?
+                .get(&conversation_id)?
                 .last_worker
                 .as_deref()
         })
     }
 
+    /// Returns whether the job is still reserved for this worker, which must be connected.
     pub(super) fn waits_for(&self, job: &Job, worker: &LastWorker) -> bool {
         let Some((task, workers)) = job.task().zip(self.batch.sticky_workers.as_ref()) else {
             return false;
@@ -35,15 +41,17 @@ impl Assigner<'_> {
             && workers.is_connected(worker, &task.capability)
     }
 
-    pub(super) fn is_socket_of(&self, id: u64, worker: &LastWorker) -> bool {
+    pub(super) fn is_socket_of(&self, worker_id: u64, worker: &LastWorker) -> bool {
         self.batch
             .workers
-            .get(&id)
-            .is_some_and(|free| worker.is(free.worker.agent, free.filter.name.as_deref()))
+            .get(&worker_id)
+            .is_some_and(|free_worker| {
+                worker.is(free_worker.worker.agent, free_worker.filter.name.as_deref())
+            })
     }
 
-    /// A claim rewrites its conversation's row anyway, so the next turn finds its worker without
-    /// another statement.
+    /// Copies the worker of each newly claimed turn to its conversation. A claim rewrites the
+    /// conversation's row anyway, so this costs no extra SQL statement.
     pub(super) fn note_workers_of_turns(&mut self) {
         let is_claimed = |job: &&Job| {
             job.effects
@@ -59,12 +67,13 @@ impl Assigner<'_> {
                 continue;
             };
 
-            let named = job.record().and_then(|record| record.last_worker());
-            if let Some(worker) = named {
+            let named_worker = job.record().and_then(|record| record.last_worker());
+            if let Some(worker) = named_worker {
                 conversation.last_worker = Some(worker.inherited());
-            } else if let Some(earlier) = &mut conversation.last_worker {
-                // No worker has an empty name, so the next turn counts as moved.
-                earlier.name.clear();
+            } else if let Some(earlier_worker) = &mut conversation.last_worker {
+                // The new worker has no name. The empty name matches no worker, so the next turn is
+                // reported as having moved to another worker.
+                earlier_worker.name.clear();
             }
         }
     }
