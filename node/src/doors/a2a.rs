@@ -1,4 +1,5 @@
-//! The door for A2A. A context is a conversation, and a task one of its turns.
+//! The protocol endpoint for A2A. An A2A context is a Muster conversation, and an A2A task is one
+//! turn of that conversation.
 
 use std::sync::Arc;
 
@@ -43,31 +44,40 @@ pub async fn call(client: Client, Id(target): Id<String>, body: Bytes) -> Respon
             .and_then(|value| value.to_str().ok())
     };
     let version = header("a2a-version").unwrap_or_default();
-    let (id, call) = request::read(
+    let (request_id, call) = request::read(
         &body,
         &essence(header("content-type")),
         version,
         client.app.config.limits.json_depth_max,
     );
 
-    let answered = async { Box::pin(dispatch(client, &target, id.clone(), call?)).await };
-    answered.await.unwrap_or_else(|error| {
-        let response = json_response(error.status(), error.response(&id).encode());
-        error
-            .refusal
-            .iter()
-            .fold(response, |response, refusal| with_advice(response, refusal))
+    let dispatched = async { Box::pin(dispatch(client, &target, request_id.clone(), call?)).await };
+    dispatched.await.unwrap_or_else(|error| {
+        let response = json_response(error.status(), error.response(&request_id).encode());
+        match &error.refusal {
+            Some(refusal) => with_advice(response, refusal),
+            None => response,
+        }
     })
 }
 
-async fn dispatch(client: Client, target: &str, id: Json, call: Call) -> Result<Response, Error> {
+async fn dispatch(
+    client: Client,
+    target: &str,
+    request_id: Json,
+    call: Call,
+) -> Result<Response, Error> {
     let target = client.target(target)?;
     let result = match call {
-        Call::Send(call) => return Box::pin(send(client, &target, id, *call)).await,
+        Call::Send(call) => return Box::pin(send(client, &target, request_id, *call)).await,
         Call::Subscribe(task) => {
             client.admit_stream()?;
             let task = open_task(&client, &task).await?;
-            let encoder = TaskEncoder::new(id, view(&client, &task, None).await?, Flow::Continue);
+            let encoder = TaskEncoder::new(
+                request_id,
+                view(&client, &task, None).await?,
+                Flow::Continue,
+            );
             let start = client.start(&task).await?;
             return Ok(Following::new(client, start, encoder).respond());
         }
@@ -83,7 +93,7 @@ async fn dispatch(client: Client, target: &str, id: Json, call: Call) -> Result<
             cancelled => show(&client, &cancelled?, None).await?,
         },
     };
-    Ok(json_response(200, response(&id, &result).encode()))
+    Ok(json_response(200, response(&request_id, &result).encode()))
 }
 
 async fn find(client: &Client, id: &str) -> Result<Task, Error> {
@@ -105,7 +115,7 @@ async fn open_task(client: &Client, id: &str) -> Result<Task, Error> {
     }
 }
 
-/// A task without a conversation is its own context.
+/// Returns the A2A context id of a task. A task outside a conversation uses its own id.
 async fn context_of(client: &Client, task: &Task) -> Result<String, Refusal> {
     let Some(conversation) = task.turn_of() else {
         return Ok(task.id.to_string());
@@ -150,7 +160,7 @@ async fn show(
 async fn send(
     client: Client,
     target: &Target,
-    id: Json,
+    request_id: Json,
     call: SendCall,
 ) -> Result<Response, Error> {
     if call.reply != Reply::AtOnce {
@@ -163,24 +173,18 @@ async fn send(
     };
     Ok(match call.reply {
         Reply::Streamed => {
-            Following::new(client, start, TaskEncoder::new(id, view, Flow::End)).respond()
+            Following::new(client, start, TaskEncoder::new(request_id, view, Flow::End)).respond()
         }
-        Reply::AtEndOrWait => blocking(Arc::new(client), id, start, view),
+        Reply::AtEndOrWait => blocking(Arc::new(client), request_id, start, view),
         Reply::AtOnce if start.answered.is_empty() => {
-            json_response(200, sent(&id, &view.show(&start.output)))
+            json_response(200, sent(&request_id, &view.show(&start.output)))
         }
-        Reply::AtOnce => json_response(
-            200,
-            sent(
-                &id,
-                &show(
-                    &client,
-                    &client.task(start.task).await?,
-                    call.history_length,
-                )
-                .await?,
-            ),
-        ),
+        Reply::AtOnce => {
+            // The answers have changed the task, so it is read again.
+            let task = client.task(start.task).await?;
+            let task_object = show(&client, &task, call.history_length).await?;
+            json_response(200, sent(&request_id, &task_object))
+        }
     })
 }
 
@@ -208,7 +212,8 @@ async fn send_turn(
     Ok((start, view))
 }
 
-/// Answers a waiting task, or steers a running one.
+/// Sends a message to an existing task. The message answers the task's open question, or else is
+/// delivered as a steering message.
 async fn send_to_task(
     client: &Client,
     id: &str,
@@ -235,11 +240,10 @@ async fn send_to_task(
             ));
         }
         answers if answers.is_empty() => {
-            client
-                .party
-                .end_user()
-                .into_iter()
-                .try_for_each(|user| core.conversations.take_rate(user))?;
+            if let Some(user) = client.party.end_user() {
+                core.conversations.take_rate(user)?;
+            }
+
             Box::pin(
                 core.tasks
                     .replies
@@ -257,16 +261,17 @@ async fn send_to_task(
     Ok((start, view(client, &task, call.history_length).await?))
 }
 
-/// Sends spaces until the task has ended or waits, and then the JSON.
-fn blocking(client: Arc<Client>, id: Json, start: Start, mut view: TaskView) -> Response {
+/// Responds to a blocking call. It sends spaces to keep the connection alive until the task ends or
+/// waits for input, and then sends the JSON.
+fn blocking(client: Arc<Client>, request_id: Json, start: Start, mut view: TaskView) -> Response {
     let topic = task_stream_topic(start.task);
-    let cut_short = Error::interrupted().response(&id).encode();
+    let interruption_body = Error::interrupted().response(&request_id).encode();
     let environment = client.app.core.environment.clone();
-    let following = Following::new(client.clone(), start, Silent);
+    let reader = Following::new(client.clone(), start, Silent);
     let reply = stream::once(async move {
-        let output = following.output(std::future::pending()).await.ok()?;
+        let output = reader.output(std::future::pending()).await.ok()?;
         view.updated_at = environment.now();
-        Some((sent(&id, &view.show(&output)).into(), true))
+        Some((sent(&request_id, &view.show(&output)).into(), true))
     });
 
     let mut response = following::respond(
@@ -277,7 +282,7 @@ fn blocking(client: Arc<Client>, id: Json, start: Start, mut view: TaskView) -> 
             ..KEEP_ALIVE
         },
         reply.flat_map(stream::iter),
-        cut_short,
+        interruption_body,
     );
 
     response
@@ -286,7 +291,8 @@ fn blocking(client: Arc<Client>, id: Json, start: Start, mut view: TaskView) -> 
     response
 }
 
-/// The store cannot filter by every state, so a page may have fewer tasks than its size.
+/// Lists tasks. The store cannot filter by every A2A state, so a page may have fewer tasks than
+/// requested.
 async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
     let conversation = call
         .context
@@ -294,8 +300,7 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
         .map(|name| client.conversation(name, "contextId"))
         .transpose()?;
     let filter = TaskFilter {
-        // A conversation's id already implies its client, and the turns are found sooner by that id
-        // alone.
+        // A conversation id already implies the client, and the query is faster with that id alone.
         client: conversation.is_none().then_some(client.owner.client),
         external_client: client.owner.external_client.clone(),
         status: call.state.and_then(State::status),
@@ -308,39 +313,44 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
         after: call.after.map(|task| *task.as_bytes()),
     };
     let page = client.app.core.tasks.queries.list(filter, request).await?;
-    let (listed, others): (Vec<&Task>, Vec<&Task>) = page
+    let (matching, excluded): (Vec<&Task>, Vec<&Task>) = page
         .items
         .iter()
         .partition(|task| client.requester().lists(task) && call.matches(task));
 
     let mut next = page.next.map(TaskId::from_bytes);
-    let mut shown = Vec::new();
-    let mut bytes = 0;
-    for task in listed {
-        let whole = match Ending::of(task)
-            .filter(|_| !call.with_artifacts && task.server_parts() == 0)
-        {
-            Some(ending) => view(client, task, call.history_length)
-                .await?
-                .show(&Output::Ended(
-                    Vec::new(),
-                    client.requester().shown_ending(ending),
-                )),
-            None => show(client, task, call.history_length).await?,
-        };
+    let mut task_objects = Vec::new();
+    let mut total_bytes = 0;
+    for task in matching {
+        // The output is loaded only if the response needs it.
+        let needs_output = call.with_artifacts || task.server_parts() != 0;
+        let task_object =
+            match Ending::of(task) {
+                Some(ending) if !needs_output => view(client, task, call.history_length)
+                    .await?
+                    .show(&Output::Ended(
+                        Vec::new(),
+                        client.requester().shown_ending(ending),
+                    )),
+                _ => show(client, task, call.history_length).await?,
+            };
 
-        bytes += whole.bytes();
-        shown.push((
+        total_bytes += task_object.bytes();
+        task_objects.push((
             task.updated_at,
-            whole.filter(|name| call.with_artifacts || name != "artifacts"),
+            task_object.filter(|name| call.with_artifacts || name != "artifacts"),
         ));
-        if bytes > client.app.config.limits.history_page_bytes_max {
+        if total_bytes > client.app.config.limits.history_page_bytes_max {
             next = Some(task.id);
             break;
         }
     }
 
-    shown.sort_by_key(|(updated_at, _)| std::cmp::Reverse(*updated_at));
-    let shown: Vec<Object> = shown.into_iter().map(|(_, task)| task).collect();
-    Ok(call.page(&shown, page.total.saturating_sub(others.len() as u64), next))
+    task_objects.sort_by_key(|(updated_at, _)| std::cmp::Reverse(*updated_at));
+    let task_objects: Vec<Object> = task_objects.into_iter().map(|(_, task)| task).collect();
+    Ok(call.page(
+        &task_objects,
+        page.total.saturating_sub(excluded.len() as u64),
+        next,
+    ))
 }

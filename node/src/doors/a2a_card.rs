@@ -1,5 +1,5 @@
-//! A target's agent card, which needs no credential. With one, it also has the schema of a private
-//! target's input.
+//! Serves the A2A agent card of a target (a capability or an agent). The card needs no credential.
+//! If the request has one, the card also includes the input schema of a private target.
 
 use axum::response::Response;
 use http::Uri;
@@ -44,21 +44,21 @@ pub async fn show(
         (None, Err(_)) => None,
     };
 
-    let base = forwarded::base_url(
+    let base_url = forwarded::base_url(
         &headers,
         &uri,
         origin.is_proxied,
         app.config.http.tls_certificate.is_some(),
     );
 
-    let url = format!("{base}{}/", uri.path().trim_end_matches(CARD_PATH));
+    let url = format!("{base_url}{}/", uri.path().trim_end_matches(CARD_PATH));
     let card = Json::of(&card(&target, &url, agent.as_ref(), schema.as_slice()));
-    let tag = format!("\"{:x}\"", fingerprint(&card));
-    let is_known = headers
+    let etag = format!("\"{:x}\"", fingerprint(&card));
+    let is_cached = headers
         .get(IF_NONE_MATCH)
         .and_then(|tags| tags.to_str().ok())
-        .is_some_and(|tags| tags.contains(&tag));
-    let mut response = if is_known {
+        .is_some_and(|tags| tags.contains(&etag));
+    let mut response = if is_cached {
         json_response(304, ())
     } else {
         json_response(200, card.bytes())
@@ -69,10 +69,11 @@ pub async fn show(
         .unwrap_or_default()
         .http_date();
 
-    // Private, since a shared cache could give one client the address that another has forged.
+    // The card is private because its URL comes from request headers. A shared cache could serve a
+    // URL that another client has forged.
     let caching = [
         (CACHE_CONTROL, "private, max-age=300".into()),
-        (ETAG, tag),
+        (ETAG, etag),
         (LAST_MODIFIED, modified),
     ];
     response.headers_mut().extend(
@@ -87,7 +88,7 @@ pub async fn show(
     Ok(response)
 }
 
-/// Nothing for a target that the party may not address.
+/// Returns the target's input schema, or `None` if the caller may not send tasks to that target.
 async fn schema_for(
     app: &App,
     party: &Party,
@@ -126,7 +127,8 @@ async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
     }
 }
 
-/// The JavaScript client resolves the card's path against its URL, which drops the last segment.
+/// Explains a common mistake. The JavaScript client resolves the card's path relative to its URL,
+/// which drops the target if the URL has no trailing slash.
 pub async fn without_target() -> Refused {
     Refusal::saying(
         ErrorCode::NotFound,

@@ -1,4 +1,5 @@
-//! The door for AG-UI. A run joins a turn, answers one or makes one.
+//! The protocol endpoint for AG-UI. Each request, called a run, either creates a conversation turn,
+//! answers a turn's questions or joins an existing turn.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -34,7 +35,12 @@ pub async fn run(
     let target = client.target(&target)?;
     let run = Run::read(&client.read(&body)?)?;
     client.admit_stream()?;
-    let Some((start, joined)) = Box::pin(enter(&client, &target, &run)).await? else {
+
+    let Some(RunStart {
+        start,
+        snapshot_task,
+    }) = Box::pin(enter(&client, &target, &run)).await?
+    else {
         client
             .app
             .core
@@ -46,79 +52,101 @@ pub async fn run(
         return Ok(response);
     };
 
-    let mut encoder = RunEncoder::new(&run, start.task, joined.is_some(), client.respondent());
+    let mut encoder = RunEncoder::new(
+        &run,
+        start.task,
+        snapshot_task.is_some(),
+        client.respondent(),
+    );
     encoder.replays = params.replay == Some(true);
-    if let Some(task) = joined {
+    if let Some(task) = snapshot_task {
         load_history(&client, task, &mut encoder).await?;
     }
+
     Ok(Following::new(client, start, encoder).respond())
 }
 
-/// Where a run begins, with the task if the client needs a snapshot of it.
-type Entered = (Start, Option<Task>);
+/// The point in a task's output at which a run starts.
+struct RunStart {
+    start: Start,
+    /// The task, if the client needs a snapshot of the conversation.
+    snapshot_task: Option<Task>,
+}
 
-/// `None` if the thread has no turn, and gets none.
-async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Entered>, Refusal> {
+/// Finds, answers or creates the run's task. Returns `None` if the conversation has no turn and the
+/// run does not create one.
+async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<RunStart>, Refusal> {
     let conversations = &client.app.core.conversations;
-    let id = client.conversation(&run.thread, "threadId")?;
-    if let Some(known) = conversations
-        .find_turn(id, [TurnName::Key(run.id.clone())])
+    let conversation_id = client.conversation(&run.thread, "threadId")?;
+    // A repeated run id means that the client is retrying, so it joins the same turn.
+    if let Some(existing_turn) = conversations
+        .find_turn(conversation_id, [TurnName::Key(run.id.clone())])
         .await?
     {
-        return join(client, known.position.task).await.map(Some);
+        return join(client, existing_turn.position.task).await.map(Some);
     }
 
-    let mut new = run.new_message()?;
-    // With answers, a known message is not one to regenerate.
+    let mut new_message = run.new_message()?;
+    // If the run carries answers, a last message that is already stored is not a request to
+    // regenerate.
     if run.resumes()
         && conversations
-            .find_turn(id, run.last_turn())
+            .find_turn(conversation_id, run.last_turn())
             .await?
             .is_some()
     {
-        new = None;
+        new_message = None;
     }
 
-    let says_more = new.as_ref().is_some_and(|new| !new.sent.is_empty());
+    let has_follow_up = new_message
+        .as_ref()
+        .is_some_and(|new_message| !new_message.sent.is_empty());
     if run.has_answers()
-        && !(says_more && run.cancels_all())
-        && let Some(answered) = answer(client, id, run).await?
+        && !(has_follow_up && run.cancels_all())
+        && let Some(answered) = answer(client, conversation_id, run).await?
     {
-        if let Some(mut new) = new.filter(|_| says_more) {
-            new.request.if_busy = Some(IfBusy::Queue);
-            client.send_last(target, &run.thread, new).await?;
+        if has_follow_up && let Some(mut new_message) = new_message {
+            new_message.request.if_busy = Some(IfBusy::Queue);
+            client.send_last(target, &run.thread, new_message).await?;
         }
         return Ok(Some(answered));
     }
 
-    // The page's tools have run, so their results belong in the history before the new message
-    // stops the turn.
-    if says_more
+    // The page has already run its tools. Their results are stored for the history before the new
+    // message stops the turn.
+    if has_follow_up
         && run.tool_results().next().is_some()
-        && let Some(task) = conversations.current_turn(id).await?
+        && let Some(task) = conversations.current_turn(conversation_id).await?
     {
         client
             .answer_open(task, None, |question| run.tool_answer(question))
             .await?;
     }
 
-    let joined = match new {
-        None => conversations.current_turn(id).await?,
-        Some(new) => match client.send_last(target, &run.thread, new).await? {
-            (start, true) => return Ok(Some((start, None))),
+    let task_to_join = match new_message {
+        None => conversations.current_turn(conversation_id).await?,
+        Some(new_message) => match client.send_last(target, &run.thread, new_message).await? {
+            (start, true) => {
+                return Ok(Some(RunStart {
+                    start,
+                    snapshot_task: None,
+                }));
+            }
             (repeated, false) => Some(repeated.task),
         },
     };
-    let Some(task) = joined else { return Ok(None) };
+    let Some(task) = task_to_join else {
+        return Ok(None);
+    };
     join(client, task).await.map(Some)
 }
 
-/// `None` if the run answers no open question.
+/// Answers the open questions of the current turn. Returns `None` if the run answers none of them.
 async fn answer(
     client: &Client,
     conversation: ConversationId,
     run: &Run,
-) -> Result<Option<Entered>, Refusal> {
+) -> Result<Option<RunStart>, Refusal> {
     let Some(id) = client
         .app
         .core
@@ -129,18 +157,29 @@ async fn answer(
         return Ok(None);
     };
 
-    // Read first, since a snapshot has to begin with the state from before the answer.
+    // The task is read first, because a snapshot must start from the state before the answer.
     let task = client.app.core.tasks.queries.get(id).await?;
     let start = client
         .answer_open(id, Some((AG_UI, &run.options)), |question| {
             run.answer(question)
         })
         .await?;
-    let joined = Some(task).filter(|_| !is_up_to_date(run, id, start.output.parts()));
-    Ok((!start.answered.is_empty()).then_some((start, joined)))
+
+    if start.answered.is_empty() {
+        return Ok(None);
+    }
+
+    let needs_snapshot = !is_up_to_date(run, id, start.output.parts());
+    Ok(Some(RunStart {
+        start,
+        snapshot_task: needs_snapshot.then_some(task),
+    }))
 }
 
-async fn join(client: &Client, id: TaskId) -> Result<Entered, Refusal> {
+async fn join(client: &Client, id: TaskId) -> Result<RunStart, Refusal> {
     let task = client.app.core.tasks.queries.get(id).await?;
-    Ok((client.start(&task).await?, Some(task)))
+    Ok(RunStart {
+        start: client.start(&task).await?,
+        snapshot_task: Some(task),
+    })
 }

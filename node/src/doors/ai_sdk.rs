@@ -1,4 +1,4 @@
-//! The door for `useChat`.
+//! The protocol endpoint for the `useChat` hook of Vercel's AI SDK.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -33,41 +33,55 @@ pub async fn send(
         action,
         previous,
     } = Request::read(&client.read(&body)?)?;
-    let id = client.conversation(&name, "id")?;
+    let conversation_id = client.conversation(&name, "id")?;
     client.admit_stream()?;
-    if let Some(sent) = previous
-        && client.app.core.conversations.current_turn(id).await? == Some(sent.task)
+
+    // The page may have run tools without posting their results. The results are stored before the
+    // new message stops that turn.
+    if let Some(client_message) = previous
+        && client
+            .app
+            .core
+            .conversations
+            .current_turn(conversation_id)
+            .await?
+            == Some(client_message.task)
     {
-        Box::pin(client.answer_open(sent.task, None, |question| sent.tool_answer(question)))
-            .await?;
+        Box::pin(client.answer_open(client_message.task, None, |question| {
+            client_message.tool_answer(question)
+        }))
+        .await?;
     }
 
     let (start, continued) = match action {
-        Action::Send(new) => (client.send_last(&target, &name, *new).await?.0, None),
-        Action::Continue(sent) => {
+        Action::Send(new_message) => (
+            client.send_last(&target, &name, *new_message).await?.0,
+            None,
+        ),
+        Action::Continue(client_message) => {
             client
                 .app
                 .core
                 .conversations
-                .find_turn(id, [TurnName::Task(sent.task)])
+                .find_turn(conversation_id, [TurnName::Task(client_message.task)])
                 .await?
                 .ok_or_else(unknown_answer)?;
 
-            (
-                client
-                    .answer_open(sent.task, Some((AI_SDK, &sent.options)), |question| {
-                        sent.answer(question)
-                    })
-                    .await?,
-                Some(sent),
-            )
+            let start = client
+                .answer_open(
+                    client_message.task,
+                    Some((AI_SDK, &client_message.options)),
+                    |question| client_message.answer(question),
+                )
+                .await?;
+            (start, Some(client_message))
         }
     };
     Ok(stream(client, start, continued))
 }
 
-/// An ended turn is sent again too: a client that lost its connection would otherwise keep half an
-/// answer.
+/// Resumes the stream of the current turn. A turn that has ended is also sent again, because a
+/// client that lost its connection would otherwise keep half an answer.
 pub async fn resume(client: Client, path: Pair<String, String>) -> Result<Response, Refused> {
     let id = conversation(&client, &path)?;
     client.admit_stream()?;
@@ -99,7 +113,7 @@ pub async fn messages(client: Client, path: Pair<String, String>) -> Result<Resp
         page => page?.items,
     };
 
-    let open: Vec<TaskId> = turns
+    let open_task_ids: Vec<TaskId> = turns
         .iter()
         .filter(|turn| !turn.status.is_final())
         .map(|turn| turn.id)
@@ -110,7 +124,7 @@ pub async fn messages(client: Client, path: Pair<String, String>) -> Result<Resp
     let messages: Vec<_> = turns.into_iter().flat_map(Turn::into_messages).collect();
     Ok(json_response(
         200,
-        Json::of(&ui_messages(&messages, client.respondent(), &open)).bytes(),
+        Json::of(&ui_messages(&messages, client.respondent(), &open_task_ids)).bytes(),
     ))
 }
 

@@ -1,4 +1,4 @@
-//! The client of a door, and what it does with tasks at all of them.
+//! The caller of a protocol endpoint, and the task operations that all protocol endpoints share.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ use crate::rest::common::extract::Params;
 use crate::rest::common::party::Party;
 use crate::rest::streams::events;
 
-/// How often answers are sent again after another device was quicker with one of them.
+/// How many times answers are retried after another device has answered one of the questions first.
 const RACES_MAX: usize = 3;
 
 #[derive(Deserialize)]
@@ -39,6 +39,7 @@ struct DoorParams {
     if_busy: Option<IfBusy>,
 }
 
+/// The authenticated caller of a protocol endpoint, with the details of its request.
 pub struct Client {
     pub app: Arc<App>,
     pub party: Party,
@@ -47,14 +48,16 @@ pub struct Client {
     pub address: PublicAddress,
     pub headers: HeaderMap,
     if_busy: Option<IfBusy>,
+    /// Whether the oldest messages were dropped because the request was too large.
     is_trimmed: bool,
 }
 
-/// Where a response begins in a task's output.
+/// The point in a task's output at which a response starts.
 pub struct Start {
     pub task: TaskId,
+    /// The output that the task has written so far.
     pub output: Output,
-    /// The questions that the request has answered, after `output` was read.
+    /// The ids of the questions that this request answered after `output` was read.
     pub answered: Vec<String>,
 }
 
@@ -68,9 +71,11 @@ impl Start {
     }
 }
 
-/// A request's own fields, which replace those of its protocol in the task's options.
+/// The options of a request, which replace the same protocol's fields in the task's options.
 pub type NewOptions<'a> = Option<(Protocol, &'a Object)>;
 
+/// Returns whether an answer or a cancellation failed because the question was already answered or
+/// the task had ended.
 #[must_use]
 pub const fn is_too_late(refusal: &Refusal) -> bool {
     matches!(
@@ -105,8 +110,8 @@ impl FromRequestParts<Arc<App>> for Client {
 }
 
 impl Client {
-    /// Decides what this client sees and may answer. Use it instead of the party's, which ignores
-    /// `external_client`.
+    /// Returns the identity that determines what this client may see and answer. Use this instead
+    /// of the `party`'s method, which ignores `external_client`.
     #[must_use]
     pub fn requester(&self) -> Requester<'_> {
         match (self.party.requester(), &self.owner.external_client) {
@@ -124,26 +129,29 @@ impl Client {
         Object::read(body, self.app.config.limits.json_depth_max)
     }
 
-    /// Reads a target. `forbidden` if the client is an end user whose token does not list that
-    /// target.
+    /// Parses a target. Fails with `forbidden` if the client is an end user whose token does not
+    /// allow that target.
     pub fn target(&self, text: &str) -> Result<Target, Refusal> {
         let target = Target::of(text);
         self.party.sender()?.task_for(&target).map(|_| target)
     }
 
-    /// `field` is what the protocol calls the name.
+    /// Returns the id of the client's conversation with this name. An error refers to `field`,
+    /// which is the protocol's field for the name.
     pub fn conversation(&self, name: &str, field: &'static str) -> Result<ConversationId, Refusal> {
         self.owner
             .conversation(name)
             .map_err(|refusal| refusal.named(field))
     }
 
-    /// Comes before a task is made, so that none is made for a response that is then refused.
+    /// Checks that the client may open another stream. Call this before creating a task, so that no
+    /// task is created for a response that is then rejected.
     pub fn admit_stream(&self) -> Result<(), Refusal> {
         events::admit(&self.app, self.party.principal())
     }
 
-    /// For a handler that waits afterwards, and so cannot hold a store permit throughout.
+    /// Acquires a permit to use the store. Handlers that go on to wait for a task acquire their own
+    /// permit, so that they can release it before the wait.
     pub async fn store_permit(
         &self,
         written_bytes: Option<usize>,
@@ -155,6 +163,8 @@ impl Client {
             .await
     }
 
+    /// Checks that the client may use the target and the files, and fills in the request's sender
+    /// and recipient.
     async fn address(&self, target: &Target, request: TurnRequest) -> Result<TurnRequest, Refusal> {
         self.app
             .core
@@ -162,7 +172,7 @@ impl Client {
             .require_target(self.party.sender()?, target)
             .await?;
 
-        // A backend passes on what its user's page has sent, which must not name another user's
+        // A backend forwards what its user's page has sent, which must not refer to another user's
         // file.
         if self.party.end_user().is_none() {
             for document in [&request.message, &request.options, &request.context]
@@ -187,7 +197,8 @@ impl Client {
         Ok(request)
     }
 
-    /// Returns the turn too, if it is new.
+    /// Submits a turn to the conversation with this name. The turn is also returned if it is new,
+    /// and not a repeat of an earlier request.
     pub async fn send(
         &self,
         target: &Target,
@@ -195,59 +206,51 @@ impl Client {
         request: TurnRequest,
     ) -> Result<(Start, Option<TurnView>), Refusal> {
         let request = self.address(target, request).await?;
-        match Box::pin(
-            self.app
-                .core
-                .conversations
-                .send(self.party.sender()?, name, request),
-        )
-        .await?
-        {
+        let conversations = &self.app.core.conversations;
+        match Box::pin(conversations.send(self.party.sender()?, name, request)).await? {
             (turn, true) => Ok((Start::of_new(turn.id), Some(turn))),
             (turn, false) => Ok((self.start(&self.task(turn.id).await?).await?, None)),
         }
     }
 
-    /// Sends the last message of a client that posts its whole history. Returns whether the turn is
-    /// new.
+    /// Submits the last message of a client that posts its whole history. Also returns whether the
+    /// turn is new.
     pub async fn send_last(
         &self,
         target: &Target,
         name: &str,
-        new: LastMessage,
+        new_message: LastMessage,
     ) -> Result<(Start, bool), Refusal> {
         let conversations = &self.app.core.conversations;
         let id = self.owner.conversation(name)?;
-        // A new conversation imports the earlier messages, and must not lose any.
+
+        // A new conversation imports the earlier messages, so none of them may have been dropped.
         if self.is_trimmed && conversations.current_turn(id).await?.is_none() {
             return Err(limit!(self.app.config.limits, http_body_bytes_max)
                 .refusal(ErrorCode::PayloadTooLarge));
         }
-        let request = conversations.place(id, new).await?;
+
+        let request = conversations.place(id, new_message).await?;
         let (start, turn) = Box::pin(self.send(target, name, request)).await?;
         Ok((start, turn.is_some()))
     }
 
-    /// Makes a task without a conversation.
+    /// Creates a task outside any conversation.
     pub async fn send_alone(
         &self,
         target: &Target,
         request: TurnRequest,
     ) -> Result<Start, Refusal> {
         let request = self.address(target, request).await?;
-        Ok(Start::of_new(
-            Box::pin(
-                self.app
-                    .core
-                    .conversations
-                    .send_alone(self.party.sender()?, &request),
-            )
+        let conversations = &self.app.core.conversations;
+        let task_id = Box::pin(conversations.send_alone(self.party.sender()?, &request))
             .await?
-            .id,
-        ))
+            .id;
+        Ok(Start::of_new(task_id))
     }
 
-    /// Reads a task without its input. `not_found` unless the task belongs to this client.
+    /// Reads a task without its input. Fails with `not_found` unless the task belongs to this
+    /// client.
     pub async fn task(&self, id: TaskId) -> Result<Task, Refusal> {
         let (task, roles) = self
             .app
@@ -268,6 +271,7 @@ impl Client {
             .await
     }
 
+    /// Reads the task's output so far.
     pub async fn start(&self, task: &Task) -> Result<Start, Refusal> {
         let output = Box::pin(self.app.core.conversations.output(self.requester(), task)).await?;
         Ok(Start {
@@ -277,7 +281,7 @@ impl Client {
         })
     }
 
-    /// Returns the ids of the questions.
+    /// Submits answers, and returns the ids of their questions.
     pub async fn answer(
         &self,
         task: TaskId,
@@ -285,12 +289,12 @@ impl Client {
         options: NewOptions<'_>,
     ) -> Result<Vec<String>, Refusal> {
         let tasks = &self.app.core.tasks;
-        let answered: Vec<String> = answers
+        let question_ids: Vec<String> = answers
             .iter()
             .map(|answer| answer.question.clone())
             .collect();
         if answers.is_empty() {
-            return Ok(answered);
+            return Ok(question_ids);
         }
 
         let mut request = AnswersRequest::new(answers);
@@ -303,28 +307,28 @@ impl Client {
 
         Box::pin(tasks.replies.answer(self.requester(), task, request))
             .await
-            .map(|_| answered)
+            .map(|_| question_ids)
     }
 
-    /// Gives the answers that the client has for the open questions. One that comes second is
-    /// ignored.
+    /// Answers the task's open questions with the answers that `find_answer` returns. If another
+    /// device has answered a question first, this client's answer to it is ignored.
     pub async fn answer_open(
         &self,
         task: TaskId,
         options: NewOptions<'_>,
-        answer: impl Fn(&Question) -> Option<Answer>,
+        find_answer: impl Fn(&Question) -> Option<Answer>,
     ) -> Result<Start, Refusal> {
-        let mut races = 0;
+        let mut retries = 0;
         loop {
             let start = self.start(&self.task(task).await?).await?;
             let answers = start
                 .output
                 .questions()
                 .iter()
-                .filter_map(&answer)
+                .filter_map(&find_answer)
                 .collect();
             match self.answer(task, answers, options).await {
-                Err(refusal) if is_too_late(&refusal) && races < RACES_MAX => races += 1,
+                Err(refusal) if is_too_late(&refusal) && retries < RACES_MAX => retries += 1,
                 answered => {
                     return Ok(Start {
                         answered: answered?,

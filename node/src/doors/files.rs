@@ -1,5 +1,7 @@
-//! Files at the doors: what a client is shown in place of a reference, and requests that are too
-//! large with their files.
+//! Handles files for the protocol endpoints.
+//!
+//! Tasks store references to files, which this module replaces with URLs that a client can fetch.
+//! It also reads requests whose inline files make them larger than the body limit.
 
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
@@ -41,7 +43,7 @@ impl<S: Send + Sync> FromRequest<S> for BodyWithFiles {
 }
 
 impl Client {
-    /// Replaces a `file` part's reference with a signed address.
+    /// Replaces the reference in a `file` part with a signed URL.
     pub fn sign(&self, part: &mut Part) {
         self.app.core.files.signer.sign_part(
             &self.address.0,
@@ -50,24 +52,25 @@ impl Client {
         );
     }
 
-    /// A task's output so far, with signed addresses.
+    /// Returns a task's output so far, with signed URLs for its files.
     pub async fn signed_output(&self, task: &Task) -> Result<Output, Refusal> {
         let mut output = self.start(task).await?.output;
-        output
-            .parts_mut()
-            .iter_mut()
-            .for_each(|part| self.sign(part));
+        for part in output.parts_mut() {
+            self.sign(part);
+        }
+
         Ok(output)
     }
 
-    /// Makes the files of turns, which are oldest first, readable for a page.
+    /// Makes the files in `turns` readable for a web page. The turns must be ordered oldest first.
     ///
-    /// A page behind a backend may be unable to reach this server. Unless the operator has named a
-    /// public address, such a page gets the newest files that arrived inline as they were sent.
+    /// A page behind a backend may be unable to reach this server. Unless the operator has
+    /// configured a public URL, such a page gets the newest files as `data:` URLs, if they were
+    /// originally sent that way.
     pub async fn show_files(&self, turns: Vec<&mut Turn>) -> Result<(), Refusal> {
         let config = &self.app.config;
-        let reaches_server = self.party.end_user().is_some() || config.http.public_url.is_some();
-        let mut room = if reaches_server {
+        let can_reach_server = self.party.end_user().is_some() || config.http.public_url.is_some();
+        let mut inline_budget_bytes = if can_reach_server {
             0
         } else {
             config.limits.history_page_bytes_max as u64
@@ -75,7 +78,13 @@ impl Client {
 
         for turn in turns.into_iter().rev() {
             for part in turn.file_parts() {
-                Box::pin(self.app.core.files.inline_part(part, &mut room)).await?;
+                Box::pin(
+                    self.app
+                        .core
+                        .files
+                        .inline_part(part, &mut inline_budget_bytes),
+                )
+                .await?;
                 self.sign(part);
             }
         }
@@ -83,8 +92,8 @@ impl Client {
         Ok(())
     }
 
-    /// A request that is too large has its inline files stored as they arrive, and references in
-    /// their place.
+    /// Reads the request's body. If the body exceeds the limit, its inline files are stored as they
+    /// arrive and replaced with references.
     pub async fn read_with_files(&self, body: BodyWithFiles) -> Result<Bytes, Refusal> {
         let body = match body {
             BodyWithFiles::Read(bytes) => return Ok(bytes),
@@ -96,9 +105,10 @@ impl Client {
             return Err(too_large());
         }
 
-        // What is kept, and one file both as it is sent and decoded.
+        // The reservation covers the rest of the body, plus one file in both its encoded and
+        // decoded form.
         let tenant = self.party.principal().tenant;
-        let _memory = self
+        let _memory_permit = self
             .app
             .admission
             .large_bytes
@@ -117,17 +127,9 @@ impl Client {
                 };
 
                 drop(url);
-                extractor.put(
-                    &Box::pin(
-                        self.app
-                            .core
-                            .tasks
-                            .files
-                            .store_inline(&uploader, None, inline),
-                    )
-                    .await?
-                    .to_string(),
-                );
+                let files = &self.app.core.tasks.files;
+                let reference = Box::pin(files.store_inline(&uploader, None, inline)).await?;
+                extractor.put(&reference.to_string());
             }
 
             if extractor.bytes() > limit.value {

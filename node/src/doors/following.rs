@@ -1,4 +1,5 @@
-//! Reads a task's stream for one response, until the task ends or waits for input.
+//! Reads a task's stream for one HTTP response of a protocol endpoint, until the task ends or waits
+//! for input.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,19 +30,20 @@ use crate::admission::SMALL_BYTES;
 use crate::http::event_stream::KeepAlive;
 use crate::rest::streams::events;
 
-/// Python's clients give up after 5 s without a byte.
+/// Python clients time out after 5 seconds without a byte.
 pub const KEEP_ALIVE: KeepAlive = KeepAlive {
     every: Duration::from_secs(3),
     ..KeepAlive::COMMENT
 };
 const _: () = assert!(KEEP_ALIVE.every.as_secs() < 5);
 
+/// Subscribes to a task's stream, and passes its chunks through a protocol's encoder.
 pub struct Following<E> {
     client: Arc<Client>,
     task: TaskId,
     follower: Follower<E>,
     batches: Option<BoxStream<'static, Vec<StreamEvent>>>,
-    /// For a large output, which is held until the response ends.
+    /// Reserves memory for a large output, which stays in memory until the response ends.
     share: Option<Share<Tenant>>,
     cancels: bool,
 }
@@ -50,7 +52,7 @@ fn interrupted(cause: &str) -> Refusal {
     Refusal::saying(ErrorCode::OwnerUnreachable, INTERRUPTED).with("cause", cause)
 }
 
-/// Gives an encoder all that precedes a task's output.
+/// Gives an encoder the conversation history that precedes a task's output.
 pub async fn load_history(
     client: &Client,
     task: Task,
@@ -59,9 +61,9 @@ pub async fn load_history(
     let requester = client.requester();
     let mut earlier =
         Box::pin(client.app.core.conversations.turns_before(requester, &task)).await?;
-    let mut own = Turn::of(&requester.shown_task(task));
-    Box::pin(client.show_files(earlier.iter_mut().chain([&mut own]).collect())).await?;
-    encoder.set_history(earlier, own);
+    let mut current = Turn::of(&requester.shown_task(task));
+    Box::pin(client.show_files(earlier.iter_mut().chain([&mut current]).collect())).await?;
+    encoder.set_history(earlier, current);
     Ok(())
 }
 
@@ -76,10 +78,10 @@ impl<E: Encoder + Send + 'static> Following<E> {
         encoder: E,
     ) -> Box<Self> {
         let client: Arc<Client> = client.into();
-        output
-            .parts_mut()
-            .iter_mut()
-            .for_each(|part| Self::show(&client, part));
+        for part in output.parts_mut() {
+            Self::show(&client, part);
+        }
+
         let follower = Follower::new(encoder, output, answered);
         Box::new(Self {
             client,
@@ -91,27 +93,29 @@ impl<E: Encoder + Send + 'static> Following<E> {
         })
     }
 
-    /// A signed address would differ between two readings of the same events.
+    /// Signs a file's URL, unless the encoder must produce the same events on every read. A
+    /// signature would differ between reads.
     fn show(client: &Client, part: &mut Part) {
         if !E::IS_REPEATABLE {
             client.sign(part);
         }
     }
 
-    /// Has the task cancelled if the response ends while it runs, unless this node is what ends.
+    /// Cancels the task if the response is dropped while the task is running, unless this node is
+    /// shutting down.
     #[must_use]
     pub fn cancelling(mut self: Box<Self>) -> Box<Self> {
         self.cancels = true;
         self
     }
 
-    /// The next events, encoded, and whether they are the last.
+    /// Returns the next encoded events, and whether they are the last.
     async fn next(&mut self) -> Result<(Vec<u8>, bool), Refusal> {
         let next = self.read_until_events().await;
         if let Err(refusal) = &next
             && !self.client.app.core.is_draining()
         {
-            // The client gets only `INTERRUPTED`, whatever the cause.
+            // The cause is logged because the client only receives `INTERRUPTED`.
             tracing::warn!(task = %self.task, cause = refusal.response().as_str(), "a response from a protocol endpoint was interrupted");
         }
         next
@@ -120,12 +124,13 @@ impl<E: Encoder + Send + 'static> Following<E> {
     async fn read_until_events(&mut self) -> Result<(Vec<u8>, bool), Refusal> {
         loop {
             let events = self.follower.take();
-            let after = self.follower.after();
-            let encoded = encode::<E>(&events, after.is_none());
+            let after_seq = self.follower.after();
+            let encoded = encode::<E>(&events, after_seq.is_none());
             self.hold(self.follower.bytes() + encoded.len())?;
-            match after.filter(|_| encoded.is_empty()) {
-                Some(after) => self.read(after).await?,
-                None => return Ok((encoded, after.is_none())),
+
+            match after_seq {
+                Some(after_seq) if encoded.is_empty() => self.read(after_seq).await?,
+                _ => return Ok((encoded, after_seq.is_none())),
             }
         }
     }
@@ -149,15 +154,16 @@ impl<E: Encoder + Send + 'static> Following<E> {
         }
     }
 
-    async fn read(&mut self, after: u64) -> Result<(), Refusal> {
+    async fn read(&mut self, after_seq: u64) -> Result<(), Refusal> {
         let app = &self.client.app;
         let batches = match &mut self.batches {
             Some(batches) => batches,
-            // The handler has found the client to be the task's.
+            // Access is granted because the handler has already checked that the task belongs to
+            // the client.
             None => {
                 let reader = ReaderOptions {
                     who: ReaderIdentity::GRANTED,
-                    after: Some(after),
+                    after: Some(after_seq),
                     reads_parts: true,
                     generation: None,
                 };
@@ -230,25 +236,27 @@ impl<E: Encoder + Send + 'static> Following<E> {
         Ok(())
     }
 
-    /// The response with its events.
+    /// Returns the HTTP response that streams the events.
     #[must_use]
     pub fn respond(self: Box<Self>) -> Response {
         let client = self.client.clone();
         let topic = task_stream_topic(self.task);
-        let cut_short = encode::<E>(&[self.follower.encoder.interrupted()], true);
-        let portions = stream::unfold((self, false), |(mut following, is_over)| async move {
-            let (encoded, is_last) = if is_over {
-                None
-            } else {
-                following.next().await.ok()
-            }?;
-            Some(((encoded.into(), is_last), (following, is_last)))
+        let interruption_body = encode::<E>(&[self.follower.encoder.interrupted()], true);
+
+        let frames = stream::unfold((self, false), |(mut reader, is_over)| async move {
+            if is_over {
+                return None;
+            }
+
+            let (encoded, is_last) = reader.next().await.ok()?;
+            Some(((encoded.into(), is_last), (reader, is_last)))
         });
-        respond(&client, topic, KEEP_ALIVE, portions, cut_short)
+
+        respond(&client, topic, KEEP_ALIVE, frames, interruption_body)
     }
 
-    /// The output when the task has ended or waits, or else when `deadline` resolves. For an
-    /// encoder that writes nothing.
+    /// Returns the output once the task has ended or waits for input, or when `deadline` resolves.
+    /// Use it with an encoder that writes no events.
     pub async fn output(
         mut self: Box<Self>,
         deadline: impl Future<Output = ()>,
@@ -261,8 +269,9 @@ impl<E: Encoder + Send + 'static> Following<E> {
         Ok(std::mem::take(&mut self.follower.output))
     }
 
-    /// Like [`Self::output`], for a handler that has sent nothing yet. The wait counts as a stream,
-    /// and ends with the client's credential or the node.
+    /// Like [`Self::output`], for a handler that has not started its response yet. The wait counts
+    /// towards the client's open streams. It ends early if the client's credential becomes invalid
+    /// or the node shuts down.
     pub async fn wait(
         self: Box<Self>,
         deadline: impl Future<Output = ()>,
@@ -279,6 +288,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
             () = waiting.ended().cancelled() => {}
             () = app.end_users.ended(party.end_user()) => {}
         }
+
         Err(if app.closing.is_cancelled() {
             Refusal::saying(ErrorCode::Draining, INTERRUPTED)
         } else {
@@ -305,24 +315,26 @@ impl<E> Drop for Following<E> {
     }
 }
 
-/// Sends portions, each with whether it is the last. Clients take a stream that just ends for a
-/// success, so one that ends before its last portion, for whatever reason, ends with `cut_short`.
+/// Streams `frames`, each of which has a flag that says whether it is the last.
+///
+/// If the stream ends before its last frame, for whatever reason, `interruption_body` is appended.
+/// Clients would otherwise mistake the truncated stream for a success.
 pub fn respond(
     client: &Client,
     topic: String,
     keep_alive: KeepAlive,
-    portions: impl Stream<Item = (Bytes, bool)> + Send + 'static,
-    cut_short: Vec<u8>,
+    frames: impl Stream<Item = (Bytes, bool)> + Send + 'static,
+    interruption_body: Vec<u8>,
 ) -> Response {
     let is_complete = Arc::new(AtomicBool::new(false));
-    let noted = is_complete.clone();
-    let portions = portions.map(move |(portion, is_last)| {
-        noted.store(is_last, Ordering::Relaxed);
-        portion
+    let completion_flag = is_complete.clone();
+    let frames = frames.map(move |(frame, is_last)| {
+        completion_flag.store(is_last, Ordering::Relaxed);
+        frame
     });
 
-    let last = stream::iter(
-        Some(Ok(cut_short.into()))
+    let ending_if_interrupted = stream::iter(
+        Some(Ok(interruption_body.into()))
             .into_iter()
             .filter(move |_| !is_complete.load(Ordering::Relaxed)),
     );
@@ -333,7 +345,7 @@ pub fn respond(
         &client.headers,
         topic,
         keep_alive,
-        portions,
+        frames,
     )
-    .map(|body| Body::from_stream(body.into_data_stream().chain(last)))
+    .map(|body| Body::from_stream(body.into_data_stream().chain(ending_if_interrupted)))
 }

@@ -1,10 +1,12 @@
-//! The doors for the clients of other protocols. Their mappings are in [`muster_protocol::doors`].
+//! The HTTP handlers of the protocol endpoints, through which clients of other protocols submit
+//! tasks. The translation itself is in [`muster_protocol::doors`].
 //!
 //! # Layout
-//! * `ai_sdk`, `ag_ui`, `a2a`, `openai`, `responses`: the handlers; MCP's is in [`crate::mcp`]
-//! * [`client`]: who calls, and what they do with tasks
-//! * `files`: the files that a client sends and is shown
-//! * [`following`]: reads a task's stream for one response
+//! * `ai_sdk`, `ag_ui`, `a2a`, `openai` and `responses` have the handlers. MCP's handlers are in
+//!   [`crate::mcp`].
+//! * [`client`] identifies the caller, and has the task operations that all endpoints share.
+//! * `files` handles the files that a client sends and receives.
+//! * [`following`] reads a task's stream for one HTTP response.
 
 mod a2a;
 mod a2a_card;
@@ -28,6 +30,7 @@ use crate::http::needs::{BodyLimit, Credential, Duration, Needs};
 use crate::http::routes::Routes;
 use crate::rest::realtime::answer::OwnForm;
 
+/// The default requirements for the routes of protocol endpoints.
 pub const DOOR: Needs = Needs {
     credential: Credential::AccountOrEndUser,
     duration: Duration::Short,
@@ -35,7 +38,7 @@ pub const DOOR: Needs = Needs {
 };
 
 pub fn routes(routes: Routes) -> Routes {
-    let of_openai = Needs {
+    let openai_needs = Needs {
         refused: Some(openai::refused),
         ..DOOR
     };
@@ -77,12 +80,12 @@ pub fn routes(routes: Routes) -> Routes {
             Needs {
                 duration: Duration::Long,
                 body: BodyLimit::WithFiles,
-                ..of_openai
+                ..openai_needs
             },
         )
         .route("/openai/v1/chat/completions", post(boxed(openai::complete)))
         .route("/openai/v1/responses", post(boxed(responses::create)))
-        .area("openai", of_openai)
+        .area("openai", openai_needs)
         .route(
             "/openai/v1/responses/compact",
             post(boxed(responses::compact)),
@@ -108,7 +111,8 @@ fn json_response(status: u16, body: impl Into<Body>) -> Response {
     response
 }
 
-/// Adds the headers that tell a client what to do about a refusal.
+/// Adds the headers that tell a client how to recover from an error: `WWW-Authenticate` and
+/// `Retry-After`.
 pub fn with_advice(mut response: Response, refusal: &Refusal) -> Response {
     let headers = response.headers_mut();
     if refusal.code.http_status() == StatusCode::UNAUTHORIZED {

@@ -1,5 +1,5 @@
-//! The door for OpenAI's chat completions. Its clients can neither resume nor stop, so closing
-//! cancels.
+//! The protocol endpoint for OpenAI's Chat Completions API. Its clients can neither resume nor stop
+//! a completion, so closing the connection cancels the task.
 
 use std::sync::Arc;
 
@@ -71,22 +71,23 @@ pub async fn complete(
             .respond());
     }
 
+    // The wait can be long, so the store permit and the request's memory are released first.
     drop((permit, body, request));
     let client = Arc::new(client);
-    let task = start.task;
-    let waited = async {
+    let task_id = start.task;
+    let wait_for_output = async {
         let output = Following::new(client.clone(), start, Silent)
             .cancelling()
             .wait(hung_up.cancelled())
             .await?;
-        load_usage(&client, task, &output, &mut encoder).await?;
+        load_usage(&client, task_id, &output, &mut encoder).await?;
         Ok::<_, Refusal>(output)
     };
 
-    let output = Box::pin(waited).await;
+    let output = Box::pin(wait_for_output).await;
     Ok(match output.map(|output| encoder.whole(output)) {
         Ok(Ok(completion)) => json_response(200, completion.encode()),
-        Ok(Err(error)) => Box::pin(failed(&client, task, error)).await,
+        Ok(Err(error)) => Box::pin(failed(&client, task_id, error)).await,
         Err(refusal) => not_to_repeat(refused(&refusal)),
     })
 }
@@ -106,9 +107,10 @@ pub async fn load_usage(
     Ok(())
 }
 
-/// The reply for a task that did not complete: a 400 if a provider rejected its request, or else a
-/// 500 with `error`. The task is read again, because the error that an end user sees lacks the
-/// provider's status.
+/// Builds the response for a task that did not complete. The status is 400 if a model provider
+/// rejected the request, and otherwise 500 with `error` as the body.
+///
+/// The task is read again, because the error that an end user may see lacks the provider's status.
 pub async fn failed(client: &Client, task: TaskId, error: Object) -> Response {
     let ending = client
         .app
@@ -128,24 +130,24 @@ pub async fn failed(client: &Client, task: TaskId, error: Object) -> Response {
     })
 }
 
-/// A client or a balancer that repeated the request would make another task.
-pub fn not_to_repeat(mut failed: Response) -> Response {
-    failed
+/// Tells clients and load balancers not to retry, because a retry would create another task.
+pub fn not_to_repeat(mut response: Response) -> Response {
+    response
         .headers_mut()
         .insert("x-should-retry", HeaderValue::from_static("false"));
-    failed.extensions_mut().insert(crate::hosted::MayHaveRun);
-    failed
+    response.extensions_mut().insert(crate::hosted::MayHaveRun);
+    response
 }
 
-/// Finds or creates the request's task. Also returns the seq up to which earlier replies have the
-/// output.
+/// Finds or creates the request's task. Also returns the sequence number up to which earlier
+/// completions have delivered the output.
 async fn enter(client: &Client, request: &Request) -> Result<(Start, u64), Refusal> {
     let target = client.target(&request.model)?;
     let is_trusted = client.party.end_user().is_none();
     client.admit_stream()?;
     if let Some(task) = request.continued() {
         match answer(client, request, task).await {
-            // The request has the whole history, so a new task can go on from there.
+            // The request contains the whole history, so a new task can continue from it.
             Err(refusal)
                 if is_trusted && (is_too_late(&refusal) || refusal.code == ErrorCode::NotFound) => {
             }
@@ -153,12 +155,10 @@ async fn enter(client: &Client, request: &Request) -> Result<(Start, u64), Refus
         }
     }
 
-    Ok((
-        client
-            .send_alone(&target, request.task(is_trusted)?)
-            .await?,
-        0,
-    ))
+    let start = client
+        .send_alone(&target, request.task(is_trusted)?)
+        .await?;
+    Ok((start, 0))
 }
 
 async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start, u64), Refusal> {
@@ -179,7 +179,7 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
         start.output.parts(),
         is_trusted,
     ) {
-        // A new task would lack the results, since an end user's context keeps only text.
+        // A new task would lack the tool results, because an end user's context keeps only text.
         if !is_trusted {
             let message = "must repeat the earlier messages unchanged, followed by the tool calls and their \
                            results. Also use the same `model` as in the previous request";

@@ -1,5 +1,5 @@
-//! The door for OpenAI's Responses API. Closing the connection cancels a response, unless it is in
-//! the background.
+//! The protocol endpoint for OpenAI's Responses API. Closing the connection cancels the task,
+//! unless the client has requested a background response.
 
 use std::sync::Arc;
 
@@ -48,45 +48,46 @@ pub async fn create(
     let mut request =
         Request::read(&Box::pin(client.resolve_references(client.read(&body)?)).await?)?;
     Box::pin(client.describe_files(&mut request)).await?;
-    let id = Box::pin(enter(&client, &request)).await?;
-    let task = client.task(id.task).await?;
-    let head = head_of(&client, &task, id).await?;
+
+    let response_id = Box::pin(enter(&client, &request)).await?;
+    let task = client.task(response_id.task).await?;
+    let head = head_of(&client, &task, response_id).await?;
+
     if request.is_streamed {
         let encoder =
             ResponseEncoder::new(head, None, client.takes_text_back(request.is_background));
-        let following = Following::new(client, from_first_chunk(id), encoder);
-        return Ok(if request.is_background {
-            following
-        } else {
-            following.cancelling()
+        let mut reader = Following::new(client, from_first_chunk(response_id), encoder);
+        if !request.is_background {
+            reader = reader.cancelling();
         }
-        .respond());
+        return Ok(reader.respond());
     }
 
     if request.is_background {
         let output = client.start(&task).await?.output;
         return Ok(json_response(
             200,
-            whole(&client, head, id, &output).await?.encode(),
+            whole(&client, head, response_id, &output).await?.encode(),
         ));
     }
 
+    // The wait can be long, so the store permit and the request's memory are released first.
     drop((permit, body, request));
     let client = Arc::new(client);
-    let waited = async {
-        let following = Following::new(
+    let wait_for_response = async {
+        let reader = Following::new(
             client.clone(),
-            from_first_chunk(id),
+            from_first_chunk(response_id),
             ResponseEncoder::silent(head.clone()),
         );
-        let output = following.cancelling().wait(hung_up.cancelled()).await?;
-        whole(&client, head, id, &output).await
+        let output = reader.cancelling().wait(hung_up.cancelled()).await?;
+        whole(&client, head, response_id, &output).await
     };
 
-    Ok(match Box::pin(waited).await {
+    Ok(match Box::pin(wait_for_response).await {
         Ok(response) => match error_of(&response) {
             None => json_response(200, response.encode()),
-            Some(error) => Box::pin(failed(&client, id.task, error)).await,
+            Some(error) => Box::pin(failed(&client, response_id.task, error)).await,
         },
         Err(refusal) => not_to_repeat(refused(&refusal)),
     })
@@ -119,7 +120,8 @@ pub async fn retrieve(
         return Err(Refusal::new(ErrorCode::StreamRestored).into());
     }
 
-    // The turn's folded parts would give other events, under the numbers that the client has.
+    // The stored turn still has the output, but encoding it would produce different events under
+    // the sequence numbers that the client already has.
     if client.has_expired_chunks(&task) {
         let message = "cannot be true, because this response's stream has expired. Retrieve the response \
                        without streaming";
@@ -130,7 +132,7 @@ pub async fn retrieve(
     Ok(Following::new(client, from_first_chunk(id), encoder).respond())
 }
 
-/// Cancels the task, unless it has gone on to a later response.
+/// Cancels the task, unless the task has moved on to a later response.
 pub async fn cancel(client: Client, Id(text): Id<String>) -> Result<Response, Refused> {
     let mut found = Box::pin(find(&client, &text)).await?;
     if found.head.is_current_in(&found.task, found.output.parts()) {
@@ -170,13 +172,13 @@ impl Client {
     }
 
     fn has_expired_chunks(&self, task: &Task) -> bool {
-        let kept_ms = i64::try_from(self.app.config.stream.retention_ms).unwrap_or(i64::MAX);
+        let retention_ms = i64::try_from(self.app.config.stream.retention_ms).unwrap_or(i64::MAX);
         task.ended_at
-            .is_some_and(|at| self.app.core.environment.now().ms_since(at) >= kept_ms)
+            .is_some_and(|at| self.app.core.environment.now().ms_since(at) >= retention_ms)
     }
 
-    /// Only a turn keeps its output beyond its chunks. Another task's response would then seem to
-    /// have been empty.
+    /// Reads a task, and fails if its output has expired. Only a conversation turn keeps its output
+    /// after its chunks expire. The response of any other task would appear to be empty.
     async fn task_with_output(&self, id: TaskId) -> Result<Task, Refusal> {
         let task = self.task(id).await?;
         if task.turn_of().is_none() && self.has_expired_chunks(&task) {
@@ -188,7 +190,8 @@ impl Client {
         Ok(task)
     }
 
-    /// Replaces each `item_reference` in a request's body. The items may be as large as a request.
+    /// Replaces each `item_reference` in a request's body. The added items are subject to the limit
+    /// on the size of a request.
     async fn resolve_references(&self, body: Object) -> Result<Object, Refusal> {
         let Some(mut references) = References::find(&body)? else {
             return Ok(body);
@@ -217,8 +220,8 @@ impl Client {
         }
     }
 
-    /// Gives each part that names a stored file that file's type and name. A task refuses the files
-    /// that are passed over.
+    /// Adds the media type and name to each part that refers to a stored file. Files that are
+    /// missing or over the limit are skipped here, and rejected when the task is created.
     async fn describe_files(&self, request: &mut Request) -> Result<(), Refusal> {
         for (id, part) in request
             .named_files()
@@ -246,7 +249,7 @@ impl Client {
         Ok(())
     }
 
-    /// Makes the first turn of a conversation that the request has not named.
+    /// Creates the first turn of a new conversation with a generated name.
     async fn send_first(&self, target: &Target, turn: TurnRequest) -> Result<Start, Refusal> {
         let environment = &self.app.core.environment;
         let name = format!(
@@ -345,20 +348,24 @@ async fn enter(client: &Client, request: &Request) -> Result<ResponseId, Refusal
     }
 }
 
-/// For a request that has all its history.
+/// Handles a request that contains its whole history.
 async fn with_history(
     client: &Client,
     target: &Target,
     request: &Request,
 ) -> Result<ResponseId, Refusal> {
-    let mut abandoned = None;
+    let mut abandoned_task = None;
     if let Some(id) = request.answered_task() {
         let answered = async {
             let task = client.task_with_output(id).await?;
             let output = client.start(&task).await?.output;
-            let own = client.app.core.tasks.queries.get(id).await?;
-            let Some(continuation) = request.with_history(&own, output.parts()).transpose()? else {
-                abandoned = Some(task.clone()).filter(|task| task.questions().next().is_some());
+            let task_with_input = client.app.core.tasks.queries.get(id).await?;
+            let Some(continuation) = request
+                .with_history(&task_with_input, output.parts())
+                .transpose()?
+            else {
+                let is_waiting = task.questions().next().is_some();
+                abandoned_task = is_waiting.then(|| task.clone());
                 return Ok(None);
             };
 
@@ -377,14 +384,14 @@ async fn with_history(
             Err(refusal) if !is_too_late(&refusal) && refusal.code != ErrorCode::NotFound => {
                 return Err(refusal);
             }
-            // A new task goes on from the request's history, if that ends in a way that this client
-            // may send.
+            // A new task continues from the request's history. `first_turn` checks that this client
+            // may send such a history.
             _ => {}
         }
     }
 
     let turn = request.first_turn(client.is_trusted())?;
-    if let Some(task) = abandoned {
+    if let Some(task) = abandoned_task {
         client.cancel_if_open(&task).await?;
     }
 
@@ -395,7 +402,7 @@ async fn with_history(
     Ok(ResponseId::first(start.task))
 }
 
-/// For a request that has only what is new since a task.
+/// Handles a request that contains only the items that are new since `task`.
 async fn follow(
     client: &Client,
     target: &Target,
@@ -422,7 +429,8 @@ async fn follow(
     }
 
     let name = name_of(client, &task).await?;
-    // The results are stored for the history, and the new message takes over.
+
+    // Any tool results are stored for the history, and the new message then interrupts the task.
     let has_answered =
         !task.status.is_final() && !client.answer(task.id, answers, None).await?.is_empty();
     let Some(name) = name else {
@@ -440,14 +448,15 @@ async fn follow(
     ))
 }
 
-/// The name of a task's conversation, if it has one.
+/// Returns the name of a task's conversation, if it has one.
 async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal> {
     let Some(id) = task.turn_of() else {
         return Ok(None);
     };
 
     let name = client.app.core.conversations.get(id).await?.name;
-    // A backend may read its users' tasks, but the name alone would mean a conversation of its own.
+    // A backend can read the tasks of its end users. Without this check, the name would refer to a
+    // different conversation, which belongs to the backend itself.
     if client.owner.conversation(&name)? != id {
         let message = "this response belongs to another agent or another end user. Use the same agent key and \
          `external_client` as in the original request";
@@ -457,8 +466,8 @@ async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal
     Ok(Some(name))
 }
 
-/// A task outside a conversation as the history of a new one. It is cancelled if it waits, as a
-/// turn would be.
+/// Converts a task outside a conversation into the history for a new conversation. If the task is
+/// waiting for answers, it is cancelled, just as a turn would be.
 async fn ended_turn(client: &Client, mut task: Task) -> Result<Turn, Refusal> {
     if task.questions().next().is_some() {
         client.cancel_if_open(&task).await?;
@@ -474,7 +483,8 @@ async fn ended_turn(client: &Client, mut task: Task) -> Result<Turn, Refusal> {
     }
 
     let parts = client.start(&task).await?.output.parts().to_vec();
-    // This goes to the worker and not to a page, so a backend's system messages stay.
+    // The history goes to the worker and not to a web page, so a backend's system messages are
+    // retained.
     let task = client
         .party
         .requester()

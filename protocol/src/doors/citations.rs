@@ -1,5 +1,7 @@
-//! The sources that a model cites. A citation is a `raw` part of the protocol that it came in, and
-//! follows its text.
+//! Translates the sources that a model cites between protocols.
+//!
+//! A citation is stored unchanged in a `raw` part, in the format of the protocol that delivered it.
+//! That part comes after the text that the citation belongs to.
 
 use super::ai_sdk::AI_SDK;
 use super::object::{Object, object};
@@ -9,7 +11,7 @@ use crate::streams::part::Part;
 
 pub(super) const URL_CITATION: &str = "url_citation";
 
-/// The citations in a part, as annotations of the Responses API.
+/// Returns the citations in a part, formatted as annotations of the Responses API.
 pub(super) fn citations_in(part: &Part) -> Vec<Object> {
     if let Some(event) = OPENAI.event(part) {
         let annotations = event.object("delta").objects("annotations");
@@ -31,7 +33,7 @@ pub(super) fn citations_in(part: &Part) -> Vec<Object> {
     citation.into_iter().collect()
 }
 
-/// Strict clients require a title and both indexes.
+/// Builds a URL citation with defaults, because strict clients require a title and both indexes.
 fn url_citation(source: &Object) -> Option<Object> {
     let url = source.string("url")?;
     let defaults = object! { "type": URL_CITATION, "url": url, "title": url, "start_index": 0, "end_index": 0 };
@@ -42,11 +44,15 @@ fn url_citation(source: &Object) -> Option<Object> {
     )
 }
 
-/// Moves a citation's indexes, for a message in which `chars` characters precede the cited text.
-pub(super) fn shifted(mut citation: Object, chars: usize) -> Object {
+/// Adjusts a citation's indexes for a message in which `preceding_chars` characters come before the
+/// cited text.
+pub(super) fn shifted(mut citation: Object, preceding_chars: usize) -> Object {
     for field in ["start_index", "end_index", "index"] {
         let index = citation.json(field).parse::<usize>().ok();
-        citation.set(field, &index.map(|index| index.saturating_add(chars)));
+        citation.set(
+            field,
+            &index.map(|index| index.saturating_add(preceding_chars)),
+        );
     }
     citation
 }

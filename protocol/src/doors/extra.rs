@@ -1,21 +1,26 @@
-//! What only one protocol knows: `options.<protocol>`, `extra.<protocol>` and `raw` parts.
+//! Stores and reads the data that only one protocol understands.
+//!
+//! Such data is stored under the protocol's name, in a task's `options` or in the `extra` field of
+//! a message or part. An event that Muster has no kind of part for is stored unchanged in a `raw`
+//! part.
 
 use super::object::Object;
 use crate::base::json::Json;
 use crate::streams::part::{Part, PartKind};
 
-/// A protocol, by the name under which its own fields are kept.
+/// The name of a protocol, which is the key under which its protocol-specific fields are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Protocol(pub &'static str);
 
 impl Protocol {
-    /// This protocol's fields in `options` or `extra`.
+    /// Returns this protocol's fields from an `options` or `extra` object.
     #[must_use]
     pub fn fields_in(self, by_protocol: Option<&Json>) -> Object {
         Object::of(by_protocol).object(self.0)
     }
 
-    /// The `options` or `extra` with these fields, if there are any.
+    /// Builds the `options` or `extra` object `{"<protocol>": fields}`. Returns `None` if there are
+    /// no fields.
     #[must_use]
     pub fn wrap(self, fields: Object) -> Option<Json> {
         fields
@@ -23,13 +28,15 @@ impl Protocol {
             .map(|fields| Json::of(&Object::default().with(self.0, &fields)))
     }
 
-    /// A turn's options with new fields for this protocol. `None` if that changes nothing.
+    /// Returns `options` with this protocol's fields replaced, or `None` if the fields are
+    /// unchanged.
     #[must_use]
     pub fn replace_in(self, options: Option<&Json>, fields: &Object) -> Option<Json> {
         (self.fields_in(options) != *fields)
             .then(|| Json::of(&Object::of(options).with(self.0, fields)))
     }
 
+    /// Returns this protocol's non-null fields from a part's `extra`.
     pub(super) fn extra(self, part: &Part) -> Object {
         self.fields_in(part.get("extra")).without(&[])
     }
@@ -38,21 +45,26 @@ impl Protocol {
         part.with_some("extra", self.wrap(fields))
     }
 
+    /// Stores an event of this protocol in a `raw` part.
     pub(super) fn raw(self, event: &Object) -> Part {
         Part::new(PartKind::Raw)
             .with("protocol", self.0)
             .with("event", event)
     }
 
-    /// The event of a `raw` part of this protocol.
+    /// Returns the stored event, if the part is a `raw` part of this protocol.
     pub(super) fn event(self, part: &Part) -> Option<Object> {
-        let is_ours = part.kind == PartKind::Raw && part.string("protocol")? == self.0;
-        part.get("event").filter(|_| is_ours)?.parse().ok()
+        let is_this_protocol = part.kind == PartKind::Raw && part.string("protocol")? == self.0;
+        if !is_this_protocol {
+            return None;
+        }
+
+        part.get("event")?.parse().ok()
     }
 }
 
-/// Leaves out the reserved fields in any spelling. Servers in Go ignore case, and servers in Python
-/// also take snake case.
+/// Removes the reserved fields, however they are spelled. Servers written in Go ignore case, and
+/// servers written in Python also accept snake case.
 pub(super) fn except(fields: &Object, reserved: &[&str]) -> Object {
     let normalised = |name: &str| name.to_uppercase().to_lowercase().replace('_', "");
     let reserved: Vec<String> = reserved.iter().copied().map(normalised).collect();

@@ -1,8 +1,8 @@
-//! Builders for the doors' tests: a worker's output, a client that follows it, and a server's
-//! response.
+//! Test helpers that simulate a worker's output, a client that follows the output, and the response
+//! of a server that the relay calls.
 //!
-//! A worker's *outputs* are written as JSON: a string is text, an object is a part, and `null` is
-//! the loss of the worker.
+//! Tests describe a worker's *outputs* as JSON values. A string is text, an object is a part, and
+//! `null` means that the worker crashed and another worker took over.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -45,7 +45,7 @@ pub fn value(source: impl Serialize) -> Value {
     parsed(source)
 }
 
-/// The parts of a list, with seqs from 1.
+/// Parses a JSON list of parts, and gives them sequence numbers from 1.
 pub fn parts(list: Value) -> Vec<Part> {
     numbered(parsed(list))
 }
@@ -58,7 +58,7 @@ pub fn step() -> Value {
     json!({ "type": "step" })
 }
 
-/// A whole call of the tool `pay`.
+/// Builds a complete call of the tool `pay`.
 pub fn call(id: &str) -> Value {
     json!({ "type": "tool_call", "id": id, "name": "pay", "arguments": r#"{"eur":10}"#, "done": true })
 }
@@ -85,7 +85,7 @@ pub fn client_tool() -> Value {
     json!({ "id": "run", "kind": "tool", "call": "c" })
 }
 
-/// The question `city`.
+/// The question `city`, which asks for free input.
 pub fn input() -> Value {
     json!({ "id": "city", "kind": "input", "prompt": "Which city?" })
 }
@@ -100,7 +100,7 @@ pub fn failed() -> Ending {
     ))
 }
 
-/// A queued task for the capability `code`, which shows these open questions.
+/// Builds a queued task for the capability `code`, with these questions open.
 pub fn task_asking(questions: Value) -> Task {
     let task = TaskBuilder::new(TASK, AgentId::from_bytes([1; 16]))
         .owned_by(Some(UserId::from_bytes([2; 16])))
@@ -116,7 +116,8 @@ pub fn task_asking(questions: Value) -> Task {
     job.task().unwrap().clone()
 }
 
-/// The field that an `invalid_payload` names.
+/// Asserts that the result is an `invalid_payload` error, and returns the name of the invalid
+/// field.
 #[track_caller]
 pub fn invalid_field<T>(result: Result<T, Refusal>) -> String {
     let refusal = result.err().expect("a refusal");
@@ -124,13 +125,13 @@ pub fn invalid_field<T>(result: Result<T, Refusal>) -> String {
     refusal.field.unwrap_or_default().into_owned()
 }
 
-/// An answer's `question`, and its `value`, `error` and `reason` where it has them.
+/// Returns an answer's `question`, `value`, `error` and `reason` fields, without the absent ones.
 pub fn answer_fields(answer: &Answer) -> Value {
     let part: Object = parsed(answer.part(AnsweredBy::Client));
     value(part.only(&["question", "value", "error", "reason"]))
 }
 
-/// The input that a worker gets for a backend's request.
+/// Returns the task input that a worker receives when a backend sends this request.
 pub fn worker_input(request: &TurnRequest) -> Value {
     value(request.read(true, &Limits::default()).unwrap().0)
 }
@@ -145,31 +146,34 @@ pub fn chunks_of(outputs: &[Value]) -> Vec<Chunk> {
     };
 
     for output in outputs {
-        let mut new = NewChunk::empty();
+        let mut new_chunk = NewChunk::empty();
         match output {
             Value::Null => claim.attempt += 1,
-            Value::String(text) => new.content = text.clone().into(),
+            Value::String(text) => new_chunk.content = text.clone().into(),
             part => {
                 let mut part = Part::read(&Json::of(part), "part", PartKind::ALL).unwrap();
                 if part.kind == PartKind::Text {
-                    new.content = part.text.take().unwrap_or_default().into();
+                    new_chunk.content = part.text.take().unwrap_or_default().into();
                 }
-                new.part = Some(ChunkPart::plain(Json::of(&part)));
+                new_chunk.part = Some(ChunkPart::plain(Json::of(&part)));
             }
         }
 
-        if !new.is_empty() {
-            chunks.push(log.append(new.under(claim), Timestamp::default()));
+        if !new_chunk.is_empty() {
+            chunks.push(log.append(new_chunk.under(claim), Timestamp::default()));
         }
     }
 
     chunks
 }
 
-/// The output that a client finds after these chunks.
+/// Combines chunks into the output that a client would read.
 fn output_after(chunks: &[Chunk], ending: Option<&Ending>) -> Output {
     let mut fold = Fold::splitting();
-    chunks.iter().for_each(|chunk| fold.add(chunk));
+    for chunk in chunks {
+        fold.add(chunk);
+    }
+
     match ending {
         Some(ending) => Output::ended(fold, ending.clone()),
         None => Output::Open(fold),
@@ -180,7 +184,8 @@ pub fn output_of(outputs: &[Value], ending: Option<&Ending>) -> Output {
     output_after(&chunks_of(outputs), ending)
 }
 
-/// The events of a client that joins after `missed` chunks, or after the end if the task has fewer.
+/// Returns the events for a client that joins after the first `missed` chunks. If the task has
+/// fewer chunks, the client joins after the task has ended.
 pub fn join(
     encoder: impl Encoder,
     outputs: &[Value],
@@ -189,7 +194,9 @@ pub fn join(
 ) -> Vec<Value> {
     let chunks = chunks_of(outputs);
     let (past, future) = chunks.split_at(missed.min(chunks.len()));
-    let output = output_after(past, ending.filter(|_| missed > chunks.len()));
+    let ending_at_join = if missed > chunks.len() { ending } else { None };
+    let output = output_after(past, ending_at_join);
+
     let mut follower = Follower::new(encoder, output, Vec::new());
     let mut events = follower.take();
     for chunk in future {
@@ -205,7 +212,7 @@ pub fn join(
     parsed(events)
 }
 
-/// The events of a client that gets each chunk as it is written.
+/// Returns the events for a client that receives each chunk as it is written.
 pub fn follow(encoder: impl Encoder, outputs: &[Value], ending: Option<&Ending>) -> Vec<Value> {
     join(encoder, outputs, ending, 0)
 }
@@ -214,12 +221,12 @@ pub fn types(events: &[Value]) -> Vec<&str> {
     events.iter().map(|event| string(&event["type"])).collect()
 }
 
-/// Empty for anything but a string.
+/// Returns the string, or `""` for any other JSON value.
 pub fn string(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// A turn whose message is one text.
+/// Builds a conversation turn whose user message is a single text.
 pub fn turn(id: &str, message: &str, output: Value) -> Turn {
     let turn = parsed(json!({ "id": id, "message": { "parts": [text(message)] } }));
     Turn {
@@ -228,7 +235,7 @@ pub fn turn(id: &str, message: &str, output: Value) -> Turn {
     }
 }
 
-/// A backend's task at its first attempt.
+/// Builds the first attempt of a task that a backend has submitted.
 pub fn claimed(earlier: Vec<Turn>, turn: Turn) -> Claimed {
     Claimed {
         earlier,
@@ -240,12 +247,12 @@ pub fn claimed(earlier: Vec<Turn>, turn: Turn) -> Claimed {
     }
 }
 
-/// The task for the message `hi`, of which earlier attempts have written these parts.
+/// Builds a task for the message `hi`, whose earlier attempts have written the parts in `output`.
 pub fn claimed_after(output: Value) -> Claimed {
     claimed(Vec::new(), turn(TASK_ID, "hi", output))
 }
 
-/// Server-sent events. A string is sent as it is.
+/// Formats values as server-sent events. A string is sent without quotes.
 pub fn sse(events: &[Value]) -> String {
     let data = |event: &Value| {
         event
@@ -258,7 +265,7 @@ pub fn sse(events: &[Value]) -> String {
         .collect()
 }
 
-/// The bytes that a door sends for a task that completes after these outputs.
+/// Returns the bytes that a protocol endpoint sends for a task that completes after these outputs.
 pub fn response_of<E: Encoder>(encoder: E, outputs: &[Value]) -> Vec<u8> {
     encode::<E>(
         &parsed::<Vec<Object>>(follow(encoder, outputs, Some(&completed()))),
@@ -266,10 +273,10 @@ pub fn response_of<E: Encoder>(encoder: E, outputs: &[Value]) -> Vec<u8> {
     )
 }
 
-/// What the relay makes of a response.
+/// The result of decoding a server's response in the relay.
 #[derive(Debug, PartialEq)]
 pub struct Decoded {
-    /// Folded, and without seqs.
+    /// The complete parts, without sequence numbers.
     pub parts: Vec<Value>,
     pub outcome: Outcome,
 }
@@ -285,10 +292,14 @@ impl Decoded {
             .into_iter()
             .find_map(|piece| reader.push(piece, &mut deltas));
         let outcome = outcome.unwrap_or_else(|| reader.end(&mut deltas));
+
         let mut parts = output_of(&parsed::<Vec<Value>>(deltas), None)
             .parts()
             .to_vec();
-        parts.iter_mut().for_each(|part| part.seq = None);
+        for part in &mut parts {
+            part.seq = None;
+        }
+
         Self {
             parts: parsed(parts),
             outcome,
@@ -307,7 +318,7 @@ impl Decoded {
         parsed(questions)
     }
 
-    /// The fields of `task.fail`.
+    /// Returns the fields of the `task.fail` request that the relay would send.
     #[track_caller]
     pub fn failure(&self) -> Value {
         let Outcome::Failed(failure) = &self.outcome else {
@@ -324,33 +335,33 @@ pub struct Transcript {
     pub reasoning: String,
     /// Each call's id and arguments.
     pub calls: Vec<(String, String)>,
-    /// Each result's call and output.
+    /// The id of each result's call, and the result's output.
     pub results: Vec<(String, String)>,
 }
 
 impl Transcript {
-    /// Reads outputs or parts by the manual's rule, without a fold: a lost worker's output after
-    /// its last step is gone.
+    /// Builds the expected transcript without using the code under test. As the manual specifies, a
+    /// crashed worker's output after its last `step` part is discarded.
     pub fn of(outputs: &[Value]) -> Self {
-        let mut kept = Self::default();
-        let mut all = Self::default();
+        let mut at_last_step = Self::default();
+        let mut transcript = Self::default();
         for output in outputs.iter().filter(|output| output["parent"].is_null()) {
             let field = |name: &str| string(&output[name]);
             match field("type") {
-                _ if output.is_null() => all = kept.clone(),
-                "" => all.text += string(output),
-                "text" => all.text += field("text"),
-                "reasoning" => all.reasoning += field("text"),
-                "tool_call" => all.add_arguments(field("id"), field("arguments")),
-                "tool_result" => all
+                _ if output.is_null() => transcript = at_last_step.clone(),
+                "" => transcript.text += string(output),
+                "text" => transcript.text += field("text"),
+                "reasoning" => transcript.reasoning += field("text"),
+                "tool_call" => transcript.add_arguments(field("id"), field("arguments")),
+                "tool_result" => transcript
                     .results
                     .push((field("call").into(), field("output").into())),
-                "step" => kept = all.clone(),
+                "step" => at_last_step = transcript.clone(),
                 _ => {}
             }
         }
 
-        all
+        transcript
     }
 
     pub fn add_arguments(&mut self, call: &str, delta: &str) {
@@ -361,20 +372,20 @@ impl Transcript {
     }
 }
 
-/// The outputs of a worker that gives each call a result and ends with text. With `has_losses`,
-/// workers are lost at any point.
-pub fn any_outputs(has_losses: bool) -> impl Strategy<Value = Vec<Value>> {
-    let choices = if has_losses { 12 } else { 9_u8 };
+/// Generates the outputs of a worker that gives each call a result and ends with text. With
+/// `has_crashes`, workers can crash at any point.
+pub fn any_outputs(has_crashes: bool) -> impl Strategy<Value = Vec<Value>> {
+    let choices = if has_crashes { 12 } else { 9_u8 };
     vec((0..choices, "[a \"\\\\\né😀]{1,3}"), 0..10).prop_map(|choices| {
-        let each = choices.into_iter().enumerate().map(|(place, (choice, word))| {
-            let id = format!("c{place}");
-            let half = |arguments: &str| json!({ "type": "tool_call", "id": id, "name": "pay", "arguments": arguments });
+        let groups = choices.into_iter().enumerate().map(|(index, (choice, word))| {
+            let id = format!("c{index}");
+            let partial_call = |arguments: &str| json!({ "type": "tool_call", "id": id, "name": "pay", "arguments": arguments });
             match choice {
                 0 | 1 => vec![json!(word)],
                 2 => vec![json!({ "type": "reasoning", "text": word })],
                 3 => vec![step()],
                 4 => vec![call(&id), result(&id, &word)],
-                5 => vec![half(r#"{"eur":"#), json!(word), half("1}"), result(&id, &word)],
+                5 => vec![partial_call(r#"{"eur":"#), json!(word), partial_call("1}"), result(&id, &word)],
                 6 => vec![json!({ "type": "data", "name": "plan", "data": word })],
                 7 => vec![json!({ "type": "file", "url": PNG, "media_type": "image/png" })],
                 8 => vec![
@@ -382,15 +393,15 @@ pub fn any_outputs(has_losses: bool) -> impl Strategy<Value = Vec<Value>> {
                     json!({ "type": "text", "parent": id, "text": word }),
                     json!({ "type": "task", "id": id, "status": "completed" }),
                 ],
-                9 => vec![half("{"), Value::Null],
+                9 => vec![partial_call("{"), Value::Null],
                 _ => vec![Value::Null],
             }
         });
-        each.flatten().chain([json!(".")]).collect()
+        groups.flatten().chain([json!(".")]).collect()
     })
 }
 
-/// The same cases at every run, and few enough for an unoptimised build.
+/// Uses the same cases in every run, and few enough of them for an unoptimised build.
 pub fn seeded() -> ProptestConfig {
     ProptestConfig {
         cases: 48,

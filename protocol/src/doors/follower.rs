@@ -1,4 +1,7 @@
-//! Folds a task's chunks for one client, and tells a protocol's encoder what has changed.
+//! Follows a task's output stream for one client of a protocol endpoint.
+//!
+//! A `StreamFollower` combines ("folds") the stream's chunks into parts, such as a text or a tool
+//! call. It passes each change to an [`Encoder`], which writes the events of the client's protocol.
 
 use super::history::{Turn, numbered};
 use super::object::Object;
@@ -11,53 +14,71 @@ use crate::tasks::record::questions::Question;
 use crate::tasks::record::{Ending, Task, error_reason};
 use crate::wire::event_stream::{write_data, write_event};
 
-/// The text of the error that ends a stream before its task ends.
+/// The error text that a client receives if its response is cut off before the task has ended.
 pub const INTERRUPTED: &str = "stream_interrupted";
 
-/// About the memory that a part takes in a fold and an encoder, besides its content.
+/// The approximate memory overhead of one part in the follower and its encoder.
 const PART_BYTES: usize = 1024;
 
-/// Whether a response goes on.
+/// Whether the HTTP response stays open for more events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     Continue,
     End,
 }
 
-/// Writes a task's output as one protocol's events. Parts are folded, and identified by their seqs.
+/// Writes a task's output as the events of one protocol.
+///
+/// An encoder receives accumulated parts, not single chunks. Each part is identified by its
+/// sequence number (`seq`). Every method appends its output to `events`.
 pub trait Encoder {
     /// Whether a stream ends with `data: [DONE]`.
     const ENDS_WITH_DONE: bool = false;
-    /// Whether [`Self::set_history`] has to precede each restart.
+    /// Whether [`Self::set_history`] must be called before each [`Self::restart`].
     const NEEDS_HISTORY: bool = false;
-    /// Whether a server-sent event has its `type` as its name too.
+    /// Whether each server-sent event repeats its `type` in the `event:` line.
     const NAMES_EVENTS: bool = false;
-    /// Whether every reading from the first chunk gives the same events. Chunks then never share an
-    /// event, and [`Self::wait`] follows each `wait` part, even one whose answers have come since.
+    /// Whether reading the stream from its first chunk must always produce the same events.
+    ///
+    /// If so, chunks are never merged into one event. [`Self::wait`] is also called after every
+    /// `wait` part, even if its questions have since been answered.
     const IS_REPEATABLE: bool = false;
 
-    /// The turns before the task, and the task without its parts.
-    fn set_history(&mut self, _earlier: Vec<Turn>, _own: Turn) {}
-    /// Whether [`Self::set_usage`] has to precede the end of this output.
+    /// Provides the earlier turns of the conversation, and the task's own turn without its output.
+    fn set_history(&mut self, _earlier: Vec<Turn>, _current: Turn) {}
+
+    /// Returns whether [`Self::set_usage`] must be called before [`Self::end`] for this output.
     fn needs_usage(&self, _parts: &[Part]) -> bool {
         false
     }
-    /// The task as it has ended, and what it has used together with its descendants.
+
+    /// Provides the ended task, and the total usage of the task and its descendants.
     fn set_usage(&mut self, _ended: &Task, _usage: &Amounts) {}
-    /// The output so far. `is_all`: nothing follows but [`Self::wait`] or [`Self::end`].
-    fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>);
-    /// A part is new, or has grown.
+
+    /// Starts the response with the parts that exist so far. `is_output_complete` means that the
+    /// next call will be [`Self::wait`] or [`Self::end`].
+    fn begin(&mut self, parts: &[Part], is_output_complete: bool, events: &mut Vec<Object>);
+
+    /// Writes a part that is new or has grown.
     fn part(&mut self, part: &Part, events: &mut Vec<Object>);
+
+    /// Handles a restart of the stream, in which a new attempt discards the unfinished parts of the
+    /// previous attempt.
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow;
-    /// Precedes [`Self::end`] if later parts have replaced earlier ones. It needs the history as a
-    /// restart does.
+
+    /// Retracts the parts that later parts have replaced. It is called just before [`Self::end`],
+    /// and needs the history in the same cases as [`Self::restart`].
     fn take_back_replaced(&mut self, kept: &[Part], replaced: &[Part], events: &mut Vec<Object>) {
         self.restart(kept, replaced, events);
     }
-    /// The task waits for answers.
+
+    /// Reports that the task is waiting for answers to the `open` questions.
     fn wait(&mut self, parts: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow;
+
+    /// Reports that the task has ended.
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>);
-    /// The last event of a stream that is cut short.
+
+    /// Returns the final event for a response that is cut off before the task has ended.
     fn interrupted(&self) -> Object;
 }
 
@@ -104,6 +125,7 @@ impl Output {
         }
     }
 
+    /// Returns the questions that have no answer yet. An ended task has none.
     #[must_use]
     pub fn questions(&self) -> Vec<Question> {
         if let Self::Open(fold) = self {
@@ -114,7 +136,7 @@ impl Output {
     }
 }
 
-/// The `type` and the message of a task's error.
+/// Returns the `type` and the message of a failed task's error.
 pub(super) fn failure(ending: &Ending) -> (String, String) {
     let kind = Object::of(Some(&ending.document))
         .string("type")
@@ -123,28 +145,31 @@ pub(super) fn failure(ending: &Ending) -> (String, String) {
     (kind, message)
 }
 
+/// Turns a task's chunks into protocol events for one client.
 pub struct Follower<E> {
     pub encoder: E,
     pub output: Output,
-    /// Questions that this client has just answered. The task does not count as waiting before
-    /// their answers arrive.
+    /// The ids of the questions that this client has just answered. The task is not reported as
+    /// waiting until these answers have appeared in the stream.
     answered: Vec<String>,
-    /// The place of a part that the encoder has not seen grow yet, so that tokens which arrive
-    /// together share an event.
+    /// The index of a part whose latest change has not been passed to the encoder yet. The delay
+    /// lets tokens that arrive together be sent as one event.
     grown: Option<usize>,
+    /// Whether the set of open questions may have changed since it was last checked.
     may_wait: bool,
-    /// Whether the response has ended at a wait.
+    /// Whether the response has ended because the task is waiting for answers.
     pub is_waiting: bool,
     events: Vec<Object>,
     flow: Flow,
 }
 
 impl<E: Encoder> Follower<E> {
-    pub fn new(mut encoder: E, output: Output, answered: Vec<String>) -> Self {
+    pub fn new(mut encoder: E, output: Output, answered_question_ids: Vec<String>) -> Self {
         let mut events = Vec::new();
-        let is_all =
-            output.ending().is_some() || answered.is_empty() && !output.questions().is_empty();
-        encoder.begin(output.parts(), is_all, &mut events);
+        let is_waiting = || answered_question_ids.is_empty() && !output.questions().is_empty();
+        let is_output_complete = output.ending().is_some() || is_waiting();
+        encoder.begin(output.parts(), is_output_complete, &mut events);
+
         let mut flow = Flow::Continue;
         if let Output::Ended(parts, ending) = &output {
             encoder.end(parts, ending, &mut events);
@@ -154,7 +179,7 @@ impl<E: Encoder> Follower<E> {
         Self {
             encoder,
             output,
-            answered,
+            answered: answered_question_ids,
             grown: None,
             may_wait: true,
             is_waiting: false,
@@ -163,7 +188,8 @@ impl<E: Encoder> Follower<E> {
         }
     }
 
-    /// The seq after which the follower needs chunks; `None` once the response is complete.
+    /// Returns the sequence number after which more chunks are needed, or `None` if the response is
+    /// complete.
     #[must_use]
     pub fn after(&self) -> Option<u64> {
         match &self.output {
@@ -172,7 +198,7 @@ impl<E: Encoder> Follower<E> {
         }
     }
 
-    /// About the memory that the follower holds while the task is open.
+    /// Estimates the memory that the follower uses while the task is open.
     #[must_use]
     pub fn bytes(&self) -> usize {
         if let Output::Open(fold) = &self.output {
@@ -186,8 +212,9 @@ impl<E: Encoder> Follower<E> {
         self.chunk_shown(chunk, &|_| {});
     }
 
-    /// `show` may change the chunk's part before the encoder sees it.
-    pub fn chunk_shown(&mut self, chunk: &Chunk, show: &dyn Fn(&mut Part)) {
+    /// Adds a chunk. `prepare_part` may change the chunk's part before the encoder sees it, for
+    /// example to sign a file's URL.
+    pub fn chunk_shown(&mut self, chunk: &Chunk, prepare_part: &dyn Fn(&mut Part)) {
         if Header::of(&chunk.body).restart.is_some() {
             self.restart();
         }
@@ -197,26 +224,26 @@ impl<E: Encoder> Follower<E> {
         };
 
         match fold.append(chunk) {
-            Some(Added::At(place)) => {
-                show(&mut fold.parts_mut()[place]);
-                let kind = fold.parts()[place].kind;
+            Some(Added::At(index)) => {
+                prepare_part(&mut fold.parts_mut()[index]);
+                let kind = fold.parts()[index].kind;
                 self.may_wait |= kind.is_of_server() && !E::IS_REPEATABLE;
-                if self.grown != Some(place) {
+                if self.grown != Some(index) {
                     self.show_grown();
                 }
 
-                self.grown = Some(place);
-                // A page may act on each update of data or of a sub-agent, so these updates never
-                // share an event.
+                self.grown = Some(index);
+                // A web page may react to each update of a data part or a sub-agent, so these
+                // updates are never merged.
                 if E::IS_REPEATABLE || matches!(kind, PartKind::Data | PartKind::Task) {
                     self.show_grown();
                 }
                 if E::IS_REPEATABLE && kind == PartKind::Wait {
-                    self.wait(&asked_in(&self.output.parts()[place]));
+                    self.wait(&asked_in(&self.output.parts()[index]));
                 }
             }
             Some(Added::Transient(mut part)) => {
-                show(&mut part);
+                prepare_part(&mut part);
                 self.show_grown();
                 self.encoder.part(&part, &mut self.events);
             }
@@ -242,9 +269,9 @@ impl<E: Encoder> Follower<E> {
     }
 
     fn show_grown(&mut self) {
-        if let Some(place) = self.grown.take() {
+        if let Some(index) = self.grown.take() {
             self.encoder
-                .part(&self.output.parts()[place], &mut self.events);
+                .part(&self.output.parts()[index], &mut self.events);
         }
     }
 
@@ -260,32 +287,38 @@ impl<E: Encoder> Follower<E> {
                 .take_back_replaced(fold.parts(), &replaced, &mut self.events);
         }
 
-        let shown = fold.parts().len();
+        let encoded_count = fold.parts().len();
         self.output = Output::ended(std::mem::take(fold), ending.clone());
+
+        // Ending the output can append parts, such as the task's result.
         let parts = self.output.parts();
-        parts[shown..]
-            .iter()
-            .for_each(|part| self.encoder.part(part, &mut self.events));
+        for part in &parts[encoded_count..] {
+            self.encoder.part(part, &mut self.events);
+        }
+
         self.encoder.end(parts, ending, &mut self.events);
         self.flow = Flow::End;
     }
 
-    /// The events for all that was added since the last call.
+    /// Returns the events that have been produced since the last call.
     pub fn take(&mut self) -> Vec<Object> {
         self.show_grown();
+
         if std::mem::take(&mut self.may_wait) && self.flow == Flow::Continue {
-            let arrived = answered_ids(self.output.parts());
-            self.answered.retain(|question| !arrived.contains(question));
-            let open = self.output.questions();
-            if self.answered.is_empty() && !open.is_empty() {
-                self.wait(&open);
+            let stored_answer_ids = answered_ids(self.output.parts());
+            self.answered
+                .retain(|question| !stored_answer_ids.contains(question));
+            let unanswered = self.output.questions();
+            if self.answered.is_empty() && !unanswered.is_empty() {
+                self.wait(&unanswered);
             }
         }
+
         std::mem::take(&mut self.events)
     }
 }
 
-/// Events as server-sent events.
+/// Serializes events as the bytes of a server-sent event stream.
 #[must_use]
 pub fn encode<E: Encoder>(events: &[Object], is_last: bool) -> Vec<u8> {
     let mut out = Vec::new();
@@ -303,7 +336,7 @@ pub fn encode<E: Encoder>(events: &[Object], is_last: bool) -> Vec<u8> {
     out
 }
 
-/// Writes nothing: for a client that waits for the whole output.
+/// An encoder that writes no events. It serves clients that wait for the complete output.
 pub struct Silent;
 
 impl Encoder for Silent {
@@ -326,9 +359,10 @@ impl Encoder for Silent {
     }
 }
 
-/// The text of a part that a client does not have yet. Advances `sent`.
-pub(super) fn unsent<'a>(text: &'a str, sent: &mut usize) -> &'a str {
-    &text[text.floor_char_boundary(std::mem::replace(sent, text.len()))..]
+/// Returns the text after the first `sent_bytes` bytes, and marks all of the text as sent.
+pub(super) fn unsent<'a>(text: &'a str, sent_bytes: &mut usize) -> &'a str {
+    let start = std::mem::replace(sent_bytes, text.len());
+    &text[text.floor_char_boundary(start)..]
 }
 
 #[cfg(test)]

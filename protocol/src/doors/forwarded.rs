@@ -1,5 +1,5 @@
-//! What a page may see when a backend forwards its request with the backend's own key and
-//! `external_client`.
+//! Decides what a web page may see when a backend forwards the page's request. The backend uses its
+//! own agent key, and names the end user in `external_client`.
 
 use super::object::Object;
 use super::responses::RESPONSES;
@@ -8,36 +8,41 @@ use crate::conversations::end_user::without_backend_fields;
 use crate::conversations::request::TurnInput;
 use crate::tasks::record::Task;
 
-/// Whether the task is part of this user's chats. Any other task with their name is the backend's
-/// own work about them.
+/// Returns whether the task is one of this user's chat messages. Other tasks can carry the user's
+/// name too, but they are the backend's private work.
 #[must_use]
 pub fn is_chat_of(task: &Task, user: &str) -> bool {
     task.external_client.as_deref() == Some(user) && task.parent().is_none() && task.has_message()
 }
 
-/// The task as an end user sees it. A forwarded request's options are shown too, because the page
-/// has sent them.
+/// Returns the task as an end user may see it. The options of a forwarded request stay visible,
+/// because the user's own page sent them.
 #[must_use]
 pub fn shown_task(task: Task) -> Task {
     let options = task
         .has_forwarded_options()
         .then(|| TurnInput::of_task(&task).options)
         .flatten();
-    let shown = without_backend_fields(task);
-    let Some(options) = options else { return shown };
 
-    // A backend usually adds its system prompt to the request that it forwards.
-    let public: Object = RESPONSES
+    let visible_task = without_backend_fields(task);
+    let Some(options) = options else {
+        return visible_task;
+    };
+
+    // The instructions are hidden, because a backend usually adds its system prompt to the request
+    // that it forwards.
+    let public_options: Object = RESPONSES
         .fields_in(Some(&options))
         .filter(|name| name != "instructions");
     let options = RESPONSES
-        .replace_in(Some(&options), &public)
+        .replace_in(Some(&options), &public_options)
         .or(Some(options));
+
     Task {
         input: Json::of(&TurnInput {
             options,
-            ..TurnInput::of_task(&shown)
+            ..TurnInput::of_task(&visible_task)
         }),
-        ..shown
+        ..visible_task
     }
 }

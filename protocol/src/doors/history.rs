@@ -1,4 +1,9 @@
-//! Turns as a flat list of messages, and the ids by which clients name them.
+//! Converts between Muster's conversation turns and the flat list of messages that chat protocols
+//! use.
+//!
+//! A turn is one task: a user's message together with the assistant's output. The first turn can
+//! also have a *context*, which is a list of earlier messages that the client supplied. This module
+//! also maps the message ids that clients send back to turns.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,10 +22,10 @@ use crate::streams::part::{Part, PartKind};
 use crate::streams::replaced::take_replaced;
 use crate::tasks::record::{Task, TaskStatus};
 
-/// How many of a client's earlier messages are searched for a turn of the conversation.
+/// The maximum number of a client's earlier messages that are checked for the id of a stored turn.
 const SEARCHED_MAX: usize = 200;
 
-/// The fields that a message's `extra` cannot set, since they would add to the history.
+/// The fields that a message's `extra` must not set, because they could be used to forge history.
 const OF_MESSAGE: &[&str] = &[
     "id",
     "role",
@@ -32,6 +37,7 @@ const OF_MESSAGE: &[&str] = &[
     "functionCall",
 ];
 
+/// A chat message in a protocol-independent format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Message {
@@ -51,6 +57,7 @@ impl Message {
         self.id.as_deref().unwrap_or_default()
     }
 
+    /// Returns the message's fields that are specific to `protocol`.
     pub(super) fn extra(&self, protocol: Protocol) -> Object {
         except(&protocol.fields_in(self.extra.as_ref()), OF_MESSAGE)
     }
@@ -59,6 +66,7 @@ impl Message {
         matches!(self.role.as_str(), "system" | "developer")
     }
 
+    /// Builds the request that submits this message as a new turn.
     pub(super) fn turn(&self, options: Option<Json>, context: &[Self]) -> TurnRequest {
         TurnRequest::of_message(
             Json::of(self),
@@ -68,8 +76,8 @@ impl Message {
     }
 }
 
-/// Moves each tool's result into the preceding message of the assistant, since a turn keeps calls
-/// and results together.
+/// Moves each tool result into the preceding assistant message, because a turn stores calls and
+/// results together.
 pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::new();
     for message in messages {
@@ -87,7 +95,8 @@ pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
     joined
 }
 
-/// A turn's message and answer. A task outside a conversation is read as the only turn of one.
+/// A user's message and the assistant's output. A task outside a conversation is treated as a
+/// conversation with a single turn.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Turn {
     pub id: TaskId,
@@ -99,16 +108,20 @@ pub struct Turn {
     pub parts: Vec<Part>,
 }
 
-/// A door's client shows what it gets, also if it has the backend's key. So it gets no instruction.
+/// Omits a message that is an instruction from the backend. A chat client displays every message
+/// that it receives, even if it uses the backend's key.
 impl From<TurnView> for Turn {
     fn from(view: TurnView) -> Self {
+        let message = if view.is_instruction {
+            None
+        } else {
+            view.message
+        };
+
         Self {
             id: view.id,
             status: Some(view.status),
-            message: view
-                .message
-                .filter(|_| !view.is_instruction)
-                .and_then(|message| message.parse().ok()),
+            message: message.and_then(|message| message.parse().ok()),
             context: view.context.and_then(|context| context.parse().ok()),
             options: view.options,
             parts: view
@@ -120,13 +133,13 @@ impl From<TurnView> for Turn {
 }
 
 impl Turn {
-    /// The task's turn without its parts.
+    /// Returns the task's turn, without the output.
     #[must_use]
     pub fn of(task: &Task) -> Self {
         TurnView::of(task, Vec::new()).into()
     }
 
-    /// The `file` parts of its output, its message and its context, in that order.
+    /// Returns the `file` parts of the turn's output, message and context, in that order.
     pub fn file_parts(&mut self) -> Vec<&mut Part> {
         let messages = self
             .message
@@ -139,53 +152,54 @@ impl Turn {
         parts.filter(|part| part.kind == PartKind::File).collect()
     }
 
-    /// The turn's context, message and output, each with an id.
+    /// Returns the turn's context, user message and output as a list of messages, each with an id.
     pub fn into_messages(mut self) -> impl Iterator<Item = Message> {
         take_replaced(&mut self.parts);
-        let task = self.id;
+        let task_id = self.id;
         let context = self
             .context
             .into_iter()
             .flatten()
             .enumerate()
-            .map(|(place, message)| Message {
-                id: message.id.or_else(|| Some(format!("context-{place}"))),
+            .map(|(index, message)| Message {
+                id: message.id.or_else(|| Some(format!("context-{index}"))),
                 ..message
             });
 
-        let sent = self.message.map(|message| Message {
-            id: message.id.or_else(|| Some(format!("{task}-0"))),
+        let user_message = self.message.map(|message| Message {
+            id: message.id.or_else(|| Some(format!("{task_id}-0"))),
             role: "user".into(),
             ..message
         });
-        let id = Some(task.to_string());
+
+        let id = Some(task_id.to_string());
         let output = Message {
             id,
             role: "assistant".into(),
             parts: self.parts,
             extra: None,
-            task: Some(task),
+            task: Some(task_id),
         };
 
-        let all = context
-            .chain(sent)
+        let messages = context
+            .chain(user_message)
             .chain([output])
             .filter(|message| !message.parts.is_empty());
-        all.map(|message| Message {
+        messages.map(|message| Message {
             parts: numbered(message.parts),
             ..message
         })
     }
 }
 
-/// Gives each part a seq of its own. A context's parts have no seq, and the parts that a task's end
-/// adds share the last.
+/// Gives each part a unique sequence number. This is needed because the parts of a context have
+/// none, and the parts that are appended when a task ends all have the same one.
 #[must_use]
 pub fn numbered(mut parts: Vec<Part>) -> Vec<Part> {
-    let mut last = 0_u64;
+    let mut last_seq = 0_u64;
     for part in &mut parts {
-        last = seq_of(part).max(last.saturating_add(1));
-        part.seq = Some(last);
+        last_seq = seq_of(part).max(last_seq.saturating_add(1));
+        part.seq = Some(last_seq);
     }
     parts
 }
@@ -194,7 +208,8 @@ pub(super) fn seq_of(part: &Part) -> u64 {
     part.seq.unwrap_or_default()
 }
 
-/// The text of a text part, or the JSON of a data part, for a protocol that has no data.
+/// Returns the text of a text part, or the JSON of a data part, for protocols that have no data
+/// parts.
 pub(super) fn text_or_data(part: &Part) -> Option<String> {
     match part.kind {
         PartKind::Text => part.text.clone(),
@@ -213,7 +228,8 @@ pub(super) fn file_part(url: &str, media_type: Option<String>, name: Option<Stri
         .with_some("name", name)
 }
 
-/// The media type of a file that was sent inline, also if that was stored as the request arrived.
+/// Returns the media type of a file that was sent as a `data:` URL. This also works if the file has
+/// since been stored, and the URL replaced with a reference.
 pub(super) fn inline_type(url: &str) -> Option<String> {
     match Reference::parse(url) {
         Some(reference) => type_in(&reference.inline?).map(str::to_owned),
@@ -227,43 +243,47 @@ pub(super) fn data_part(name: &str, data: &(impl Serialize + ?Sized)) -> Part {
         .with("data", data)
 }
 
-/// The media type and the content of a `data:` URL.
+/// Splits a base64 `data:` URL into its media type and its content.
 pub(super) fn base64_in(url: &str) -> Option<(&str, &str)> {
     url.strip_prefix("data:")?.split_once(";base64,")
 }
 
-/// The task whose id a door has put in front of a message's id, and the rest.
+/// Splits an id into a leading task id and the remaining text. Protocol endpoints start the ids of
+/// messages with the id of their task.
 pub(super) fn task_in(id: &str) -> Option<(TaskId, &str)> {
     let (task, rest) = id.split_at_checked(uuid::fmt::Hyphenated::LENGTH)?;
     Some((task.parse().ok()?, rest))
 }
 
-/// A client's new message, and the names by which its place in the conversation is found.
+/// A client's new message, with the identifiers that determine where it belongs in the
+/// conversation.
 #[derive(Debug)]
 pub struct LastMessage {
     pub request: TurnRequest,
-    /// The turn that the message's own id names. If that turn exists, the new turn is its sibling.
+    /// The turn that the message's own id refers to. If that turn exists, the user is editing or
+    /// regenerating it, and the new turn becomes its sibling.
     pub same: Option<TurnName>,
-    /// The turns that the earlier messages name, newest first. A turn without a sibling follows the
-    /// first that exists.
+    /// The turns that the earlier messages refer to, newest first. Unless the new turn is a
+    /// sibling, it follows the first of these turns that exists.
     pub earlier: Vec<TurnName>,
-    /// The earlier messages as they were sent. They are read only if they become the context.
+    /// The earlier messages, unparsed. They are parsed only if they become the turn's context.
     pub sent: Vec<Object>,
     pub(super) read: fn(&Object) -> Result<Message, Refusal>,
 }
 
 impl LastMessage {
-    /// Reads a list whose last message is the user's.
+    /// Parses a list of messages that ends with the user's new message.
     pub(super) fn of(
-        mut sent: Vec<Object>,
+        mut raw_messages: Vec<Object>,
         options: Option<Json>,
-        read: fn(&Object) -> Result<Message, Refusal>,
+        parse_message: fn(&Object) -> Result<Message, Refusal>,
     ) -> Result<Self, Refusal> {
-        let last = sent.pop().unwrap_or_default();
-        let request = read(&last)
-            .map_err(|refusal| in_message(refusal, sent.len()))?
+        let last_message = raw_messages.pop().unwrap_or_default();
+        let request = parse_message(&last_message)
+            .map_err(|refusal| in_message(refusal, raw_messages.len()))?
             .turn(options, &[]);
-        let earlier = sent
+
+        let earlier = raw_messages
             .iter()
             .rev()
             .filter_map(turn_name)
@@ -272,14 +292,14 @@ impl LastMessage {
 
         Ok(Self {
             request,
-            same: turn_name(&last),
+            same: turn_name(&last_message),
             earlier,
-            sent,
-            read,
+            sent: raw_messages,
+            read: parse_message,
         })
     }
 
-    /// The earlier messages as the context of a turn that has no previous turn.
+    /// Parses the earlier messages into the context for the first turn of a conversation.
     pub fn context(&self) -> Result<Option<Json>, Refusal> {
         let context = read_all(&self.sent, self.read)?;
         Ok((!context.is_empty()).then(|| Json::of(&context)))
@@ -287,21 +307,24 @@ impl LastMessage {
 }
 
 pub(super) fn read_all(
-    sent: &[Object],
-    read: fn(&Object) -> Result<Message, Refusal>,
+    raw_messages: &[Object],
+    parse_message: fn(&Object) -> Result<Message, Refusal>,
 ) -> Result<Vec<Message>, Refusal> {
-    let each = sent
-        .iter()
-        .enumerate()
-        .map(|(place, message)| read(message).map_err(|refusal| in_message(refusal, place)));
-    each.collect::<Result<_, _>>().map(join_results)
+    let messages = raw_messages.iter().enumerate().map(|(index, message)| {
+        parse_message(message).map_err(|refusal| in_message(refusal, index))
+    });
+    messages.collect::<Result<_, _>>().map(join_results)
 }
 
-pub(super) fn in_message(refusal: Refusal, place: usize) -> Refusal {
+/// Prefixes the error's field with the position of the message in the request.
+pub(super) fn in_message(refusal: Refusal, index: usize) -> Refusal {
     let field = refusal.field.clone().unwrap_or_default();
-    refusal.named(format!("messages[{place}].{field}"))
+    refusal.named(format!("messages[{index}].{field}"))
 }
 
+/// Returns the turn that a client's message refers to. The ids that Muster generates are
+/// `<task id>-0` for a user's message, and start with the task id for the assistant's output. Any
+/// other id of a user's message was chosen by the client.
 pub(super) fn turn_name(message: &Object) -> Option<TurnName> {
     let id = message.string("id")?;
     match (task_in(&id), message.text("role") == "user") {
@@ -310,7 +333,7 @@ pub(super) fn turn_name(message: &Object) -> Option<TurnName> {
     }
 }
 
-/// Reads a call in OpenAI's form, which AG-UI shares.
+/// Parses a tool call in OpenAI's format, which AG-UI also uses.
 pub(super) fn call_part(call: &Object) -> Part {
     let function = call.object("function");
     let part = Part::new(PartKind::ToolCall)
@@ -320,8 +343,8 @@ pub(super) fn call_part(call: &Object) -> Part {
         .with_text(function.get("arguments").map(as_text).unwrap_or_default())
 }
 
-/// A call's arguments for a model. Providers refuse arguments that a stop has cut short, so those
-/// become `{}`.
+/// Returns a call's arguments if they are valid JSON, and `{}` otherwise. Stopping a task can
+/// truncate the arguments, and model providers reject a history that contains invalid JSON.
 pub(super) fn whole_arguments(arguments: &str) -> &str {
     if serde_json::from_str::<serde::de::IgnoredAny>(arguments).is_ok() {
         arguments
@@ -330,7 +353,8 @@ pub(super) fn whole_arguments(arguments: &str) -> &str {
     }
 }
 
-/// Whether a model has written a call's arguments to their end. A call may have none.
+/// Returns whether a model has finished writing a call's arguments. Empty arguments count as
+/// complete.
 pub(super) fn are_whole(arguments: &str) -> bool {
     arguments.trim().is_empty() || whole_arguments(arguments) == arguments
 }

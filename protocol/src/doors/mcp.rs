@@ -1,4 +1,7 @@
-//! A target as an MCP tool, and its tasks and questions in the form of MCP's Tasks extension.
+//! Presents a target (a capability or an agent) as an MCP tool.
+//!
+//! Calling the tool creates a task. This module also formats tasks and their questions for MCP's
+//! Tasks extension, in which a question to the user is called an *elicitation*.
 
 mod typed;
 
@@ -23,59 +26,61 @@ use crate::tasks::record::{Task, TaskStatus};
 
 const POLL_INTERVAL_MS: u32 = 1_000;
 const INTERNAL_ERROR: i32 = -32_603;
-/// Model providers take no longer name for a tool.
+/// The longest tool name that model providers accept.
 const NAME_CHARS_MAX: usize = 64;
 
-/// Whether a JSON Schema is one that an elicitation may have: a flat object.
+/// Checks whether a JSON Schema is allowed in an elicitation form. MCP allows only flat objects.
 pub type IsForm = fn(&Json) -> bool;
 
-/// A target with `_` for each character other than an ASCII letter, a digit or one of `kept`.
-fn spelt(target: &str, kept: &str) -> String {
-    let allowed = |letter: char| {
-        if letter.is_ascii_alphanumeric() || kept.contains(letter) {
+/// Replaces each character with `_` unless it is an ASCII letter, a digit or in `allowed_symbols`.
+fn spelt(target: &str, allowed_symbols: &str) -> String {
+    let sanitize = |letter: char| {
+        if letter.is_ascii_alphanumeric() || allowed_symbols.contains(letter) {
             letter
         } else {
             '_'
         }
     };
-    target.chars().map(allowed).take(NAME_CHARS_MAX).collect()
+    target.chars().map(sanitize).take(NAME_CHARS_MAX).collect()
 }
 
-/// OpenAI and Anthropic allow no dot in a tool's name.
+/// Returns the tool name for a target. Dots are replaced, because OpenAI and Anthropic reject them.
 #[must_use]
 pub fn tool_name(target: &str) -> String {
     spelt(target, "-")
 }
 
-/// Each target once, with a name that no other has. Where names collide, a target that is its own
-/// name keeps it, and the others end in a hash of their target, whatever their order.
+/// Returns a unique tool name for each distinct target, as pairs of name and target.
+///
+/// If names collide, a target that is already a valid name keeps that name. The other names get a
+/// hash of their target as a suffix, so the result does not depend on the order of the targets.
 fn named(targets: &[String]) -> Vec<(String, &str)> {
     let mut seen = HashSet::new();
     let distinct = targets
         .iter()
         .map(String::as_str)
         .filter(|target| seen.insert(*target));
-    let mut named: Vec<(String, &str)> =
+    let mut tool_names: Vec<(String, &str)> =
         distinct.map(|target| (tool_name(target), target)).collect();
-    let mut uses = HashMap::<String, usize>::new();
+    let mut name_counts = HashMap::<String, usize>::new();
 
-    for (name, _) in &named {
-        *uses.entry(name.clone()).or_default() += 1;
+    for (name, _) in &tool_names {
+        *name_counts.entry(name.clone()).or_default() += 1;
     }
 
-    for (name, target) in &mut named {
-        if uses[name.as_str()] > 1 && name.as_str() != *target {
+    for (name, target) in &mut tool_names {
+        if name_counts[name.as_str()] > 1 && name.as_str() != *target {
             let suffix = format!("_{}", hex(&id_of(&[target.as_bytes()])[..4]));
             name.truncate(NAME_CHARS_MAX - suffix.len());
             name.push_str(&suffix);
         }
     }
 
-    named
+    tool_names
 }
 
-/// The target of a tool, by its listed name or by the one that earlier releases listed, which kept
-/// dots.
+/// Finds the target for a tool name. Earlier releases kept the dots in names, so those names are
+/// accepted too.
 #[must_use]
 pub fn target_of<'a>(targets: &'a [String], name: &str) -> Option<&'a str> {
     let listed = named(targets)
@@ -90,7 +95,7 @@ pub fn target_of<'a>(targets: &'a [String], name: &str) -> Option<&'a str> {
     })
 }
 
-/// `schemas` has the inputs' schemas by target.
+/// Returns the tool definitions for `tools/list`. `schemas` maps targets to their input schemas.
 #[must_use]
 pub fn tools(targets: &[String], schemas: &BTreeMap<&str, Json>) -> Vec<Object> {
     let typed = |target| schemas.get(target).map(TypedInput::of);
@@ -100,28 +105,27 @@ pub fn tools(targets: &[String], schemas: &BTreeMap<&str, Json>) -> Vec<Object> 
         .collect()
 }
 
-fn tool(name: &str, target: &str, typed: Option<TypedInput>) -> Object {
-    let string = |description: &str| object! { "type": "string", "description": description };
-    let text = match typed {
+fn tool(name: &str, target: &str, typed_input: Option<TypedInput>) -> Object {
+    let string_property =
+        |description: &str| object! { "type": "string", "description": description };
+    let text_description = match typed_input {
         Some(_) => "Only with task_id: the answer to its question.",
         None => "What to ask or tell it. With task_id: the answer to its question.",
     };
     let properties = object! {
-        "text": string(text),
-        "conversation": string("A name of your choice, of letters, digits and - _ . Calls with the same name share their history."),
-        "task_id": string("Only if an earlier result has asked for it: waits for that task again."),
+        "text": string_property(text_description),
+        "conversation": string_property("A name of your choice, of letters, digits and - _ . Calls with the same name share their history."),
+        "task_id": string_property("Only if an earlier result has asked for it: waits for that task again."),
     };
 
     let mut description = format!("Gives work to the agent \"{target}\" and returns its answer.");
-    description.extend(
-        typed
-            .as_ref()
-            .and_then(TypedInput::description)
-            .map(|more| format!(" {more}")),
-    );
+    if let Some(input_description) = typed_input.as_ref().and_then(TypedInput::description) {
+        description.push(' ');
+        description.push_str(&input_description);
+    }
 
-    let schema = match typed {
-        Some(typed) => typed.schema_with(properties),
+    let schema = match typed_input {
+        Some(typed_input) => typed_input.schema_with(properties),
         None => {
             object! { "type": "object", "properties": properties, "additionalProperties": true }
         }
@@ -137,25 +141,28 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    pub fn read(sent: &Object) -> Result<Self, Refusal> {
-        // Models fill in the arguments that they do not need.
-        let given = |name| {
-            sent.optional::<String>(name)
+    pub fn read(arguments: &Object) -> Result<Self, Refusal> {
+        // An empty string counts as absent, because models also fill in arguments that they do not
+        // need.
+        let non_empty_string = |name| {
+            arguments
+                .optional::<String>(name)
                 .map(|text| text.filter(|text| !text.is_empty()))
         };
-        let others = sent.filter(|name| !["text", "conversation", "task_id"].contains(&name));
+        let others = arguments.filter(|name| !["text", "conversation", "task_id"].contains(&name));
+
         Ok(Self {
-            text: given("text")?,
-            conversation: given("conversation")?,
-            task: given("task_id")?,
+            text: non_empty_string("text")?,
+            conversation: non_empty_string("conversation")?,
+            task: non_empty_string("task_id")?,
             others,
         })
     }
 
     #[must_use]
     pub fn turn(&self) -> TurnRequest {
-        let others = (self.text.is_none() || !self.others.is_empty())
-            .then(|| data_part("arguments", &self.others));
+        let needs_data_part = self.text.is_none() || !self.others.is_empty();
+        let others = needs_data_part.then(|| data_part("arguments", &self.others));
         let parts = self
             .text
             .clone()
@@ -172,10 +179,13 @@ impl Arguments {
     }
 }
 
-/// The turn for a call of a tool whose input has this schema.
+/// Builds the turn request for a call of a tool that has an input schema.
 #[must_use]
-pub fn typed_turn(sent: &Object, schema: &Json) -> TurnRequest {
-    let parts = vec![data_part("input", &TypedInput::of(schema).input_in(sent))];
+pub fn typed_turn(arguments: &Object, schema: &Json) -> TurnRequest {
+    let parts = vec![data_part(
+        "input",
+        &TypedInput::of(schema).input_in(arguments),
+    )];
     Message {
         parts,
         ..Message::default()
@@ -191,7 +201,7 @@ fn text_result(text: &str, is_error: bool, files: impl IntoIterator<Item = Objec
     object! { "resultType": "complete", "content": content, "isError": is_error }
 }
 
-/// A refusal as a tool's result, since a model does not see JSON-RPC errors.
+/// Formats an API error as a tool result, because a model does not see JSON-RPC errors.
 #[must_use]
 pub fn refused_call(refusal: &Refusal) -> Object {
     text_result(
@@ -201,7 +211,7 @@ pub fn refused_call(refusal: &Refusal) -> Object {
     )
 }
 
-/// The result of a call whose node cannot wait any longer.
+/// Returns the result for a call that this node cannot wait for any longer. The task keeps running.
 #[must_use]
 pub fn interrupted_call(task: TaskId) -> Object {
     text_result(
@@ -214,11 +224,14 @@ pub fn interrupted_call(task: TaskId) -> Object {
 }
 
 fn file(part: &Part) -> Option<Object> {
-    let url = part
-        .string("url")
-        .filter(|_| part.kind == PartKind::File && part.is_own())?;
+    if part.kind != PartKind::File || !part.is_own() {
+        return None;
+    }
+
+    let url = part.string("url")?;
     let media_type = part.string("media_type")?;
     let name = part.string("name").unwrap_or_else(|| "file".into());
+
     Some(match (base64_in(&url), media_type.split('/').next()?) {
         (Some((_, data)), kind @ ("image" | "audio")) => {
             object! { "type": kind, "data": data, "mimeType": media_type }
@@ -231,12 +244,14 @@ fn file(part: &Part) -> Option<Object> {
     })
 }
 
-/// The result of a call. While the task is open, the result tells the model how to go on.
+/// Returns the result of a tool call. If the task is still open, the result tells the model how to
+/// continue.
 #[must_use]
-pub fn result(task: TaskId, output: &Output) -> Object {
-    let again = format!("Call this tool again with task_id \"{task}\"");
-    let open = output.questions();
-    let text = match (output.ending(), open.first()) {
+pub fn result(task_id: TaskId, output: &Output) -> Object {
+    let call_again = format!("Call this tool again with task_id \"{task_id}\"");
+    let open_questions = output.questions();
+
+    let text = match (output.ending(), open_questions.first()) {
         (Some(ending), _) if ending.status != TaskStatus::Completed => {
             return text_result(&failure(ending).1, true, []);
         }
@@ -252,9 +267,11 @@ pub fn result(task: TaskId, output: &Output) -> Object {
                 .collect();
             return text_result(&text, false, output.parts().iter().filter_map(file));
         }
-        (None, None) => format!("The task is still running. {again} and no text to wait for it."),
+        (None, None) => {
+            format!("The task is still running. {call_again} and no text to wait for it.")
+        }
         (None, Some(first)) => {
-            let which = if open.len() > 1 {
+            let which = if open_questions.len() > 1 {
                 " to the first question"
             } else {
                 ""
@@ -266,22 +283,23 @@ pub fn result(task: TaskId, output: &Output) -> Object {
             };
 
             format!(
-                "{}\n\n{again} and the answer{which} as text.{hint}",
-                prompts(&open, output.parts())
+                "{}\n\n{call_again} and the answer{which} as text.{hint}",
+                prompts(&open_questions, output.parts())
             )
         }
     };
     text_result(&text, false, [])
 }
 
-/// How a question's answer is asked for.
+/// How an elicitation form asks for the answer to a question.
 enum Form {
+    /// The form has no fields. Accepting the form approves the request.
     Consent,
-    /// By the question's own schema.
+    /// The form uses the question's own schema.
     Fields(Json),
-    /// As the field `answer`, with the question's schema.
+    /// The form has one field, `answer`, which has the question's schema.
     Value(Json),
-    /// As the string `answer`.
+    /// The form has one string field, `answer`.
     Text,
 }
 
@@ -292,18 +310,20 @@ fn with_answer(schema: &impl Serialize) -> Json {
 }
 
 impl Form {
-    fn of(question: &Question, is_form: IsForm) -> Self {
+    fn of(question: &Question, is_form_schema: IsForm) -> Self {
         match &question.schema {
             _ if question.kind == QuestionKind::Approval => Self::Consent,
-            Some(schema) if is_form(schema) => Self::Fields(schema.clone()),
-            Some(schema) if is_form(&with_answer(schema)) => Self::Value(with_answer(schema)),
+            Some(schema) if is_form_schema(schema) => Self::Fields(schema.clone()),
+            Some(schema) if is_form_schema(&with_answer(schema)) => {
+                Self::Value(with_answer(schema))
+            }
             _ => Self::Text,
         }
     }
 }
 
-fn elicitation(question: &Question, parts: &[Part], is_form: IsForm) -> Object {
-    let schema = match Form::of(question, is_form) {
+fn elicitation(question: &Question, parts: &[Part], is_form_schema: IsForm) -> Object {
+    let schema = match Form::of(question, is_form_schema) {
         Form::Consent => Json::of(&object! { "type": "object", "properties": Object::default() }),
         Form::Fields(schema) | Form::Value(schema) => schema,
         Form::Text => {
@@ -320,24 +340,26 @@ fn elicitation(question: &Question, parts: &[Part], is_form: IsForm) -> Object {
     object! { "method": "elicitation/create", "params": params }
 }
 
-/// The answer in the result of a question's elicitation.
+/// Converts the client's response to an elicitation into the answer to the question.
 pub fn elicited(
     question: &Question,
     response: &Object,
-    is_form: IsForm,
+    is_form_schema: IsForm,
 ) -> Result<Answer, Refusal> {
     let action: String = response.required("action")?;
     let content = response.object("content");
-    Ok(match (Form::of(question, is_form), content.get("answer")) {
-        (Form::Consent, _) => answer(question, &(action == "accept")),
-        _ if action != "accept" => error_answer(question, &action),
-        (Form::Value(_), Some(value)) => answer(question, value),
-        (Form::Text, Some(value)) => text_answer(question, &as_text(value)),
-        _ => answer(question, &content),
-    })
+    Ok(
+        match (Form::of(question, is_form_schema), content.get("answer")) {
+            (Form::Consent, _) => answer(question, &(action == "accept")),
+            _ if action != "accept" => error_answer(question, &action),
+            (Form::Value(_), Some(value)) => answer(question, value),
+            (Form::Text, Some(value)) => text_answer(question, &as_text(value)),
+            _ => answer(question, &content),
+        },
+    )
 }
 
-/// The fields that every state of a task has.
+/// Returns the fields that an MCP task has in every state.
 #[must_use]
 pub fn task_head(task: &Task) -> Object {
     let status = if task.questions().next().is_some() {
@@ -350,7 +372,8 @@ pub fn task_head(task: &Task) -> Object {
         .with("pollIntervalMs", &POLL_INTERVAL_MS)
 }
 
-/// Whether [`task`] needs the output: for the result, or to name the call that a question is about.
+/// Returns whether [`task`] needs the task's output, either for the result or to describe the tool
+/// call that a question is about.
 #[must_use]
 pub fn needs_output(task: &Task) -> bool {
     task.status.is_final()
@@ -359,9 +382,14 @@ pub fn needs_output(task: &Task) -> bool {
             .any(|question| question.prompt.is_none() && question.call.is_some())
 }
 
-/// The result of `tasks/get`.
+/// Returns the result of `tasks/get`.
 #[must_use]
-pub fn task(task: &Task, output: &Output, respondent: Respondent, is_form: IsForm) -> Object {
+pub fn task(
+    task: &Task,
+    output: &Output,
+    respondent: Respondent,
+    is_form_schema: IsForm,
+) -> Object {
     let state = match output.ending() {
         Some(ending) if ending.status == TaskStatus::Cancelled => object! { "status": "cancelled" },
         Some(ending)
@@ -376,25 +404,24 @@ pub fn task(task: &Task, output: &Output, respondent: Respondent, is_form: IsFor
         }
         Some(_) => object! { "status": "completed", "result": result(task.id, output) },
         None => {
-            let own = task
-                .questions()
-                .filter(|question| question.admits(respondent));
-            match own
-                .fold(Object::default(), |all, question| {
-                    all.with(
+            let mut requests = Object::default();
+            for question in task.questions() {
+                if question.admits(respondent) {
+                    requests.set(
                         &question.id,
-                        &elicitation(question, output.parts(), is_form),
-                    )
-                })
-                .unless_empty()
-            {
-                Some(requests) => object! { "inputRequests": requests },
-                None => {
-                    object! { "status": "working", "statusMessage": task.questions().next().map(|_| "It waits for the app's owner.") }
+                        &elicitation(question, output.parts(), is_form_schema),
+                    );
                 }
+            }
+
+            if requests.is_empty() {
+                object! { "status": "working", "statusMessage": task.questions().next().map(|_| "It waits for the app's owner.") }
+            } else {
+                object! { "inputRequests": requests }
             }
         }
     };
+
     state.or(task_head(task)).with("resultType", "complete")
 }
 

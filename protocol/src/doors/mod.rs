@@ -1,27 +1,32 @@
-//! Other protocols, mapped to and from turns, parts and waits. A *door* serves a protocol's
-//! clients; the *relay* makes one of its servers a worker.
+//! Translates between Muster's tasks and other protocols: the AI SDK, AG-UI, A2A, OpenAI and MCP.
+//!
+//! The translation runs in two directions. A *protocol endpoint* lets a protocol's clients call
+//! Muster. The *relay* (`muster connect`) is a worker that forwards each task to a server which
+//! speaks the protocol.
 //!
 //! # Layout
-//! * [`ai_sdk`], [`ag_ui`], [`a2a`], [`openai`], [`responses`]: `request` and `encoder` are the
-//!   door's, `decoder` is the relay's
-//! * [`mcp`]: a door without a stream or a relay
-//! * [`follower`]: gives an encoder the parts of a stream; [`relay`]: gives a decoder the events of
-//!   a response
-//! * [`history`], [`questions`], [`target`], [`extra`], [`object`]: what all protocols need
-//! * [`tokens`], `citations`: translate a model's usage and sources between protocols
-//! * [`trimming`]: drops the oldest messages of a request that is too large
+//! * [`ai_sdk`], [`ag_ui`], [`a2a`], [`openai`] and [`responses`] each implement one protocol. The
+//!   endpoint uses their `request` and `encoder` modules, and the relay uses `decoder`.
+//! * [`mcp`] has only an endpoint, which does not stream.
+//! * [`follower`] feeds a task's stream to an encoder. [`relay`] feeds a server's response to a
+//!   decoder.
+//! * [`history`], [`questions`], [`target`], [`extra`] and [`object`] are shared by all protocols.
+//! * [`tokens`] and `citations` translate a model's token usage and sources between protocols.
+//! * [`trimming`] drops the oldest messages of a request that is too large.
 //!
 //! # Design
-//! * A `Follower` folds a task's chunks and passes each new or extended part to the protocol's
-//!   `Encoder`. A late client receives the parts so far through the same encoder. History is built
-//!   by applying the encoder's events as a client would, so all three views agree.
-//! * The relay builds each request from the task's history, and a `Decoder` reads the response as
-//!   parts. The relay writes no step records, and accepts no task that has any.
+//! * A `StreamFollower` combines a task's chunks into parts (text, tool calls and so on), and
+//!   passes each new or extended part to the protocol's `Encoder`. A client that joins late
+//!   receives the earlier parts through the same encoder. The chat history is built by applying the
+//!   encoder's events as a client would. A live client, a late client and the history therefore all
+//!   agree.
+//! * The relay builds each request from the task's history, and a `ResponseDecoder` turns the
+//!   response into parts. The relay writes no step records, and accepts no task that has any.
 //! * Clients of the Responses endpoint resume by event number. Its encoder therefore sets
 //!   `IS_REPEATABLE`: every read starts at the first chunk and produces the same events.
 //! * JSON is parsed one level at a time, so schemas and results keep the order of their fields.
-//! * An endpoint acts through `Client::requester`, so a page behind a backend sees only what its
-//!   end user may see.
+//! * An endpoint checks access with `EndpointClient::requester`. When a backend forwards the
+//!   request of a web page, the page therefore sees only what its end user may see.
 //! * `node/src/doors/following.rs` ends an interrupted response with the protocol's own error.
 
 pub mod a2a;

@@ -1,5 +1,8 @@
-//! A JSON object that is parsed one level deep. What passes through a door thus keeps its digits
-//! and the order of its fields, which a model sees in schemas and results.
+//! A JSON object that is parsed only one level deep.
+//!
+//! The values remain JSON text. Data that passes through a protocol endpoint therefore keeps its
+//! exact numbers and the order of its nested fields. The order matters, because a model sees it in
+//! schemas and tool results.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,10 +15,11 @@ use smol_str::SmolStr;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, deeper_than, write_string};
 
-/// Fields of an object, and items of a list. Each takes far more memory than its JSON.
+/// The maximum number of fields in an object, or items in a list. Each one uses far more memory
+/// than its JSON text.
 const ITEMS_MAX: usize = 50_000;
 
-/// Builds an [`Object`] without the fields that are `None` or `null`, which clients refuse.
+/// Builds an [`Object`]. Fields that are `None` or `null` are omitted, because clients reject them.
 macro_rules! object {
     ($($name:literal: $value:expr),* $(,)?) => {
         $crate::doors::object::Object::default()$(.with($name, &$value))*
@@ -26,8 +30,9 @@ pub(crate) use object;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Object(BTreeMap<SmolStr, Json>);
 
-/// A type that a field may be required to have.
+/// A type that a field can be parsed as.
 pub trait FieldType: DeserializeOwned {
+    /// Describes the type in error messages.
     const NAME: &str;
 }
 
@@ -55,14 +60,14 @@ pub(super) fn invalid(field: &str, message: &str) -> Refusal {
     Refusal::invalid(message).named(field.to_owned())
 }
 
-/// A string as it is, and other JSON as its text.
+/// Returns the content of a JSON string, or the JSON text of any other value.
 #[must_use]
 pub fn as_text(value: &Json) -> String {
     value.parse().unwrap_or_else(|_| value.as_str().to_owned())
 }
 
 impl Object {
-    /// Reads untrusted bytes.
+    /// Parses untrusted bytes.
     pub fn read(bytes: &[u8], depth_max: usize) -> Result<Self, Refusal> {
         let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
         if deeper_than(bytes, depth_max) {
@@ -70,13 +75,14 @@ impl Object {
                 "the JSON is nested more than {depth_max} levels deep"
             )));
         }
+
         let json: Json = serde_json::from_slice(bytes)
             .map_err(|error| malformed(format!("not valid JSON: {error}")))?;
         json.parse()
             .map_err(|_| Refusal::invalid("expected a JSON object"))
     }
 
-    /// Empty for anything but an object.
+    /// Parses a JSON object. Returns an empty object for any other value.
     #[must_use]
     pub fn of(json: Option<&Json>) -> Self {
         json.and_then(|json| json.parse().ok()).unwrap_or_default()
@@ -96,7 +102,7 @@ impl Object {
         self.0.iter().map(|(name, value)| (name.as_str(), value))
     }
 
-    /// `None` also for `null`.
+    /// Returns a field's value. A `null` value counts as absent.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Json> {
         self.0.get(name).filter(|value| value.as_bytes() != b"null")
@@ -107,7 +113,7 @@ impl Object {
         self.get(name).is_some()
     }
 
-    /// `null` if it is absent.
+    /// Returns a copy of a field's value, or `null` if the field is absent.
     #[must_use]
     pub fn json(&self, name: &str) -> Json {
         self.get(name).cloned().unwrap_or_else(Json::null)
@@ -118,7 +124,8 @@ impl Object {
         self.get(name)?.parse().ok()
     }
 
-    /// Empty for anything but a string.
+    /// Returns a string field, without copying it if possible. Returns `""` if the field is not a
+    /// string.
     #[must_use]
     pub fn text(&self, name: &str) -> Cow<'_, str> {
         let json = self.get(name).map_or("", Json::as_str);
@@ -131,13 +138,13 @@ impl Object {
         }
     }
 
-    /// The object's `type`.
+    /// Returns the `type` field.
     #[must_use]
     pub fn kind(&self) -> Cow<'_, str> {
         self.text("type")
     }
 
-    /// Whether a field is `true`.
+    /// Returns whether a field is `true`.
     #[must_use]
     pub fn is(&self, name: &str) -> bool {
         self.get(name)
@@ -149,13 +156,13 @@ impl Object {
         Self::of(self.get(name))
     }
 
-    /// Empty for anything but a list of objects.
+    /// Returns a field's list of objects. The list is empty if the field has any other value.
     #[must_use]
     pub fn objects(&self, name: &str) -> Vec<Self> {
         self.list(name).unwrap_or_default()
     }
 
-    /// A list of objects, which may be absent.
+    /// Parses a field as a list of objects. An absent field counts as an empty list.
     pub fn list(&self, name: &str) -> Result<Vec<Self>, Refusal> {
         Ok(self
             .optional::<Objects>(name)?
@@ -197,7 +204,7 @@ impl Object {
         self
     }
 
-    /// Takes all fields of `later`.
+    /// Copies all fields of `later` into this object, and overwrites existing fields.
     pub fn update(&mut self, later: Self) {
         self.0.extend(later.0);
     }
@@ -210,29 +217,30 @@ impl Object {
     }
 
     #[must_use]
-    pub fn filter(&self, stays: impl Fn(&str) -> bool) -> Self {
+    pub fn filter(&self, keep_field: impl Fn(&str) -> bool) -> Self {
         Self(
             self.0
                 .iter()
-                .filter(|(name, _)| stays(name))
+                .filter(|(name, _)| keep_field(name))
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
         )
     }
 
-    /// The named fields that are not `null`.
+    /// Returns a copy with only the named fields. Fields that are `null` are omitted.
     #[must_use]
     pub fn only(&self, names: &[&str]) -> Self {
         self.filter(|name| names.contains(&name) && self.has(name))
     }
 
-    /// The fields that are neither named nor `null`.
+    /// Returns a copy without the named fields. Fields that are `null` are omitted too.
     #[must_use]
     pub fn without(&self, names: &[&str]) -> Self {
         self.filter(|name| !names.contains(&name) && self.has(name))
     }
 
-    /// The `type` comes first, for people who read a stream.
+    /// Iterates over the fields with `type` first, which makes an event stream easier for people to
+    /// read.
     fn in_order(&self) -> impl Iterator<Item = (&SmolStr, &Json)> {
         self.0
             .get_key_value("type")
@@ -240,22 +248,25 @@ impl Object {
             .chain(self.0.iter().filter(|(name, _)| *name != "type"))
     }
 
-    /// The object's JSON. Unlike [`Json::of`], this does not parse the values again.
+    /// Serializes the object. Unlike [`Json::of`], this does not parse the values again.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes());
         out.push(b'{');
-        for (place, (name, value)) in self.in_order().enumerate() {
-            out.extend((place > 0).then_some(b','));
+        for (index, (name, value)) in self.in_order().enumerate() {
+            if index > 0 {
+                out.push(b',');
+            }
             write_string(&mut out, name);
             out.push(b':');
             out.extend_from_slice(value.as_bytes());
         }
+
         out.push(b'}');
         out
     }
 
-    /// About the length of the object's JSON.
+    /// Estimates the length of the object's JSON.
     #[must_use]
     pub fn bytes(&self) -> usize {
         2 + self

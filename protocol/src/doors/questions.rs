@@ -1,4 +1,7 @@
-//! The questions and answers among a task's parts.
+//! Finds the questions and answers in a task's output, and converts them for other protocols.
+//!
+//! A task asks questions with a `wait` part, and each answer is recorded as an `answer` part. A
+//! question asks for free input, for an approval, or for the result of a tool that the client runs.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,12 +12,13 @@ use crate::base::json::Json;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Answer, Question, QuestionKind, Respondent};
 
-/// The questions of a `wait` part.
+/// Returns the questions of a `wait` part. Any other part has none.
 pub(super) fn asked_in(part: &Part) -> Vec<Question> {
-    let questions = part
-        .get("questions")
-        .filter(|_| part.kind == PartKind::Wait);
-    questions
+    if part.kind != PartKind::Wait {
+        return Vec::new();
+    }
+
+    part.get("questions")
         .and_then(|questions| questions.parse().ok())
         .unwrap_or_default()
 }
@@ -27,7 +31,7 @@ pub(super) fn answered_ids(parts: &[Part]) -> HashSet<String> {
         .collect()
 }
 
-/// The questions without an answer, oldest first.
+/// Returns the questions that have no answer, oldest first.
 #[must_use]
 pub fn open_questions(parts: &[Part]) -> Vec<Question> {
     let answered = answered_ids(parts);
@@ -38,12 +42,15 @@ pub fn open_questions(parts: &[Part]) -> Vec<Question> {
         .collect()
 }
 
-/// The call that a question is about, unless that call is in a descendant's stream.
+/// Returns the id of the tool call that a question is about. Returns `None` if a descendant task
+/// asked the question, because the call is then in another stream.
 pub(super) fn own_call(question: &Question) -> Option<&str> {
-    question
-        .call
-        .as_deref()
-        .filter(|_| question.task_id.is_none() && question.kind != QuestionKind::Input)
+    let is_about_own_call = question.task_id.is_none() && question.kind != QuestionKind::Input;
+    if is_about_own_call {
+        question.call.as_deref()
+    } else {
+        None
+    }
 }
 
 pub(super) fn prompt_of(question: &Question) -> &str {
@@ -54,27 +61,33 @@ pub(super) fn prompt_of(question: &Question) -> &str {
     })
 }
 
-/// For doors that leave tool calls out: a question without a prompt names its call, so that nobody
-/// approves blindly.
+/// Describes questions as text, for protocols that do not show tool calls. If a question has no
+/// prompt, the text includes its tool call, so that the user knows what they are approving.
 pub(super) fn prompts(questions: &[Question], parts: &[Part]) -> String {
     let calls = parts.iter().filter(|part| part.kind == PartKind::ToolCall);
     let calls: HashMap<_, _> = calls
         .filter_map(|call| Some((call.string("id")?, call)))
         .collect();
-    let described = questions.iter().map(|question| {
-        let call = own_call(question)
-            .filter(|_| question.prompt.is_none())
-            .and_then(|id| calls.get(id));
-        let about = call.map(|call| {
+
+    let descriptions = questions.iter().map(|question| {
+        let call = match question.prompt {
+            Some(_) => None,
+            None => own_call(question).and_then(|id| calls.get(id)),
+        };
+        let call_description = call.map(|call| {
             format!(
                 " {}({})",
                 call.string("name").unwrap_or_default(),
                 call.text()
             )
         });
-        format!("{}{}", prompt_of(question), about.unwrap_or_default())
+        format!(
+            "{}{}",
+            prompt_of(question),
+            call_description.unwrap_or_default()
+        )
     });
-    described.collect::<Vec<_>>().join("\n")
+    descriptions.collect::<Vec<_>>().join("\n")
 }
 
 pub(super) fn answer(question: &Question, value: &(impl Serialize + ?Sized)) -> Answer {
@@ -93,7 +106,7 @@ pub(super) fn error_answer(question: &Question, error: &str) -> Answer {
     }
 }
 
-/// What a person has typed, as an answer. Only `yes` approves.
+/// Converts the text that a person has typed into an answer. For an approval, only `yes` approves.
 #[must_use]
 pub fn text_answer(question: &Question, text: &str) -> Answer {
     if question.kind == QuestionKind::Approval {
@@ -108,14 +121,17 @@ pub fn text_answer(question: &Question, text: &str) -> Answer {
     }
 
     let wants_json = !matches!(&*Object::of(question.schema.as_ref()).kind(), "" | "string");
-    let json = serde_json::from_str::<Json>(text)
-        .ok()
-        .filter(|_| wants_json);
+    let json = if wants_json {
+        serde_json::from_str::<Json>(text).ok()
+    } else {
+        None
+    };
     let json = json.or_else(|| question.fitted(&Json::of(text)));
     json.map_or_else(|| answer(question, text), |json| answer(question, &json))
 }
 
-/// The question that a text answers: the first that is for this respondent.
+/// Returns the question that a text reply answers. That is the first question which this respondent
+/// may answer, or else the first question.
 #[must_use]
 pub fn first_for(open: &[Question], respondent: Respondent) -> Option<&Question> {
     open.iter()
@@ -123,10 +139,10 @@ pub fn first_for(open: &[Question], respondent: Respondent) -> Option<&Question>
         .or(open.first())
 }
 
-/// An `answer` part as the result of a call.
-pub(super) fn as_result(answer: &Part, call: &str) -> Part {
+/// Converts an `answer` part into the result of the tool call with the id `call_id`.
+pub(super) fn as_result(answer: &Part, call_id: &str) -> Part {
     let result = Part::new(PartKind::ToolResult)
-        .with("call", call)
+        .with("call", call_id)
         .with_some("extra", answer.get("extra"));
     let mut result = result
         .with_some("output", answer.get("value"))
@@ -135,7 +151,7 @@ pub(super) fn as_result(answer: &Part, call: &str) -> Part {
     result
 }
 
-/// The error of a result, if it has one.
+/// Returns the error of a tool result, if it has one.
 pub(super) fn error_text(result: &Part) -> Option<String> {
     result
         .get("error")
@@ -143,18 +159,18 @@ pub(super) fn error_text(result: &Part) -> Option<String> {
         .map(as_text)
 }
 
-/// A result as text, for a protocol whose results are only text.
+/// Formats a tool result for protocols that allow only text results.
 pub(super) fn result_text(result: &Part) -> String {
-    let denial = result
-        .is("denied")
-        .then(|| "The call was denied.".to_owned());
-    denial
-        .or_else(|| error_text(result))
+    if result.is("denied") {
+        return "The call was denied.".to_owned();
+    }
+
+    error_text(result)
         .or_else(|| result.get("output").map(as_text))
         .unwrap_or_default()
 }
 
-/// The reasons that people gave for denying calls.
+/// Collects the reasons that people gave when they denied tool calls.
 #[derive(Default)]
 pub(super) struct Denials {
     calls_of_questions: HashMap<String, String>,
@@ -164,20 +180,22 @@ pub(super) struct Denials {
 impl Denials {
     pub fn note(&mut self, part: &Part) {
         for question in asked_in(part) {
-            self.calls_of_questions
-                .extend(own_call(&question).map(|call| (question.id.clone(), call.to_owned())));
+            if let Some(call_id) = own_call(&question) {
+                self.calls_of_questions
+                    .insert(question.id.clone(), call_id.to_owned());
+            }
         }
 
-        if part.kind == PartKind::Answer {
-            let call = part
-                .string("question")
-                .and_then(|id| self.calls_of_questions.remove(&id));
-            self.reasons_of_calls
-                .extend(call.zip(part.string("reason")));
+        if part.kind == PartKind::Answer
+            && let Some(question_id) = part.string("question")
+            && let Some(call_id) = self.calls_of_questions.remove(&question_id)
+            && let Some(reason) = part.string("reason")
+        {
+            self.reasons_of_calls.insert(call_id, reason);
         }
     }
 
-    /// A result as text for a model, with the reason if the call was denied.
+    /// Formats a tool result as text for a model, and includes the reason if the call was denied.
     pub fn explain(&mut self, result: &Part) -> String {
         let reason = result
             .string("call")
@@ -189,44 +207,46 @@ impl Denials {
     }
 }
 
-/// The calls that clients were asked to run, by the ids of their questions.
+/// Tracks the tool calls that clients were asked to run. It maps question ids to call ids.
 #[derive(Default)]
 pub(super) struct ClientCalls(HashMap<String, String>);
 
 impl ClientCalls {
-    /// Notes the next part. If that part answers a client's call, returns the answer as the call's
-    /// result.
+    /// Records the next part of the output. If the part answers a call that the client ran, returns
+    /// the answer as that call's result.
     pub fn result_in(&mut self, part: &Part) -> Option<Part> {
-        for question in asked_in(part)
-            .iter()
-            .filter(|question| question.kind == QuestionKind::Tool)
-        {
-            self.0
-                .extend(own_call(question).map(|call| (question.id.clone(), call.to_owned())));
+        for question in asked_in(part) {
+            if question.kind == QuestionKind::Tool
+                && let Some(call_id) = own_call(&question)
+            {
+                self.0.insert(question.id.clone(), call_id.to_owned());
+            }
         }
 
-        let question = part
-            .string("question")
-            .filter(|_| part.kind == PartKind::Answer)?;
-        Some(as_result(part, self.0.get(&question)?))
+        if part.kind != PartKind::Answer {
+            return None;
+        }
+
+        let question_id = part.string("question")?;
+        Some(as_result(part, self.0.get(&question_id)?))
     }
 }
 
-/// The ids of the calls that have no result yet, oldest first.
+/// Returns the ids of the tool calls that have no result yet, oldest first.
 pub(super) fn open_calls(parts: &[Part]) -> Vec<String> {
-    let mut of_clients = ClientCalls::default();
-    let mut open = Vec::new();
+    let mut client_calls = ClientCalls::default();
+    let mut open_ids = Vec::new();
     for part in parts {
-        let answered = of_clients.result_in(part);
-        let part = answered.as_ref().unwrap_or(part);
+        let client_result = client_calls.result_in(part);
+        let part = client_result.as_ref().unwrap_or(part);
         match (part.kind, part.string("call")) {
-            (PartKind::ToolCall, _) => open.extend(part.string("id")),
-            (PartKind::ToolResult, Some(call)) => open.retain(|id| *id != call),
+            (PartKind::ToolCall, _) => open_ids.extend(part.string("id")),
+            (PartKind::ToolResult, Some(call_id)) => open_ids.retain(|id| *id != call_id),
             _ => {}
         }
     }
 
-    open
+    open_ids
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Whom a door's client addresses.
+//! The recipient of a request to a protocol endpoint: either a capability or one specific agent.
 
 use crate::base::ids::AgentId;
 use crate::conversations::request::TurnRequest;
@@ -10,12 +10,14 @@ pub enum Target {
 }
 
 impl Target {
+    /// Parses a target. Any text that is not an agent id is the name of a capability.
     #[must_use]
     pub fn of(text: &str) -> Self {
         text.parse()
             .map_or_else(|_| Self::Capability(text.to_owned()), Self::Agent)
     }
 
+    /// Sets this target as the recipient of the request.
     #[must_use]
     pub fn address(&self, mut request: TurnRequest) -> TurnRequest {
         match self {

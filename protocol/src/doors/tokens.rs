@@ -1,5 +1,4 @@
-//! Counts of tokens, in the forms in which providers report them, meters store them and clients
-//! read them.
+//! Converts token counts between the formats of model providers, Muster's usage meters and clients.
 
 use serde_json::{Value, json};
 
@@ -21,8 +20,8 @@ pub(super) struct Tokens {
     reasoning: i64,
 }
 
-/// The largest count under any of these names. Gateways send the names that do not apply with a
-/// count of 0.
+/// Returns the largest count under any of these names. Gateways also send the names that do not
+/// apply, with a count of 0.
 fn count(usage: &Object, names: &[&str]) -> i64 {
     let counts = names
         .iter()
@@ -32,30 +31,30 @@ fn count(usage: &Object, names: &[&str]) -> i64 {
 
 impl Tokens {
     fn of_chat(usage: &Object) -> Self {
-        let of_input = |names: &[&str]| {
+        let input_count = |names: &[&str]| {
             count(usage, names).max(count(&usage.object("prompt_tokens_details"), names))
         };
-        let of_output = usage.object("completion_tokens_details");
+        let output_details = usage.object("completion_tokens_details");
         Self {
             input: count(usage, &["prompt_tokens", "input_tokens"]),
             output: count(usage, &["completion_tokens", "output_tokens"]),
             total: count(usage, &["total_tokens"]),
-            cached: of_input(&[
+            cached: input_count(&[
                 "cached_tokens",
                 "prompt_cache_hit_tokens",
                 "cache_read_input_tokens",
             ]),
-            cache_write: of_input(&[
+            cache_write: input_count(&[
                 "cache_write_tokens",
                 "cache_creation_tokens",
                 "cache_creation_input_tokens",
             ]),
-            reasoning: count(&of_output, &["reasoning_tokens"])
+            reasoning: count(&output_details, &["reasoning_tokens"])
                 .max(count(usage, &["reasoning_tokens"])),
         }
     }
 
-    /// AG-UI has one entry for each model of a run.
+    /// Adds up AG-UI's usage entries. AG-UI reports one entry for each model that a run used.
     fn of_ag_ui(entries: &[Object]) -> Self {
         let sum = |name: &str| {
             entries
@@ -125,7 +124,7 @@ impl Tokens {
     }
 }
 
-/// Translates a `usage` of the Responses API into that of chat completions.
+/// Converts a `usage` object from the format of the Responses API to that of chat completions.
 pub(super) fn chat_usage(usage: &Object) -> Object {
     object! {
         "prompt_tokens": usage.get("input_tokens"),
@@ -136,10 +135,11 @@ pub(super) fn chat_usage(usage: &Object) -> Object {
     }
 }
 
-/// The meters to report for a part, if that part holds the usage of a relayed response.
+/// Returns the meter amounts to report, if the part contains the token usage of a response that
+/// `muster connect` has relayed.
 #[must_use]
 pub fn used_tokens(part: &Part) -> Option<Value> {
-    let stated = match OPENAI.event(part) {
+    let reported = match OPENAI.event(part) {
         Some(event) => Tokens::of_chat(&event.object("usage")),
         None => {
             let event = AG_UI
@@ -156,7 +156,7 @@ pub fn used_tokens(part: &Part) -> Option<Value> {
         cached,
         cache_write,
         reasoning,
-    } = stated.with_hidden();
+    } = reported.with_hidden();
 
     let mut meters = json!({ "input_tokens": input, "output_tokens": output, "tokens": total });
     for (meter, amount) in [

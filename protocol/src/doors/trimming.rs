@@ -1,13 +1,14 @@
-//! Reads a chat's request of any size into bounded memory, by dropping the oldest of its
-//! `messages`.
+//! Reads a chat request of any size into bounded memory, by dropping the oldest entries of its
+//! `messages` list.
 //!
-//! Chat clients post their whole history with all its files, and a door uses only its end. The JSON
-//! is not checked here.
+//! Chat clients post their whole history, including all files, but a protocol endpoint needs only
+//! the latest messages. This module does not validate the JSON.
 
 use std::collections::VecDeque;
 
 const FIELD: &[u8] = b"\"messages\"";
 
+/// The position of the scanner relative to the `messages` list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Place {
     #[default]
@@ -20,17 +21,17 @@ enum Place {
 pub struct Trimmer {
     bytes_max: usize,
     place: Place,
-    /// Up to the list's opening bracket.
+    /// The request up to and including the list's opening bracket.
     head: Vec<u8>,
-    /// All that follows it, from the oldest message that is kept.
+    /// The rest of the request, starting at the oldest message that has not been dropped.
     rest: VecDeque<u8>,
-    /// The lengths of the kept messages that another one follows, each with its comma.
+    /// The length of each finished message in `tail`, including the comma after it.
     lengths: VecDeque<u32>,
-    /// The length so far of the message after those.
+    /// The length so far of the message that is being read.
     length: usize,
-    /// Whether that message is too large by itself, and is being dropped as it comes.
+    /// Whether the current message exceeds the limit by itself, so that its bytes are discarded.
     is_dropping: bool,
-    /// Whether a message was dropped that would have fitted by itself.
+    /// Whether a message was dropped even though it did not exceed the limit by itself.
     pub has_lost_history: bool,
     depth: usize,
     is_in_string: bool,
@@ -51,18 +52,19 @@ impl Trimmer {
     #[must_use]
     pub fn push(&mut self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
-            let (piece, later) = bytes.split_at(self.piece_length(bytes));
+            let (piece, remaining) = bytes.split_at(self.piece_length(bytes));
             self.add(piece);
-            bytes = later;
+            bytes = remaining;
         }
 
         while self.head.len() + self.rest.len() > self.bytes_max {
             match self.lengths.pop_front() {
-                Some(oldest) => {
-                    self.rest.drain(..oldest as usize);
+                Some(oldest_length) => {
+                    self.rest.drain(..oldest_length as usize);
                     self.has_lost_history = true;
                 }
-                // A page keeps a message that was refused, and posts it again with each later one.
+                // A chat page keeps a rejected message in its history, and posts it again with
+                // every later message. Dropping the oversized message lets the chat continue.
                 None if self.place == Place::Inside && !self.rest.is_empty() => {
                     self.rest.clear();
                     self.is_dropping = true;
@@ -74,7 +76,8 @@ impl Trimmer {
         !(self.is_dropping && self.place == Place::After)
     }
 
-    /// Only the last byte of a piece can change the state.
+    /// Returns the number of bytes up to and including the next byte that can change the scanner's
+    /// state.
     fn piece_length(&self, bytes: &[u8]) -> usize {
         let last = match self.place {
             Place::After => None,
@@ -121,7 +124,7 @@ impl Trimmer {
         }
     }
 
-    /// Whether the head ends with the field's name, a colon and a bracket.
+    /// Returns whether the bytes so far end with `"messages": [`.
     fn opens_messages(&self) -> bool {
         let name = self
             .head

@@ -1,4 +1,5 @@
-//! The agent card: the door's own, and what the relay needs of a server's.
+//! A2A agent cards. This module builds the card that Muster serves, and parses the card of a server
+//! that `muster connect` calls.
 
 use serde_json::json;
 
@@ -11,7 +12,8 @@ use crate::doors::object::{Object, object};
 /// A2A's skills have no field for a schema, so the card declares them in an extension.
 const SCHEMAS_EXTENSION: &str = "urn:muster:input-schemas:1";
 
-/// A model that reads the card sees only the description, so that repeats the schema.
+/// Builds the skill for a capability. The description repeats the input schema, because a model
+/// that reads the card sees only the description.
 fn skill(name: &str, schemas: &[InputSchema]) -> Object {
     let skill = object! { "id": name, "name": name, "description": format!("Takes tasks for {name}."), "tags": [name] };
     let Some(InputSchema { schema, .. }) = schemas
@@ -31,27 +33,40 @@ fn skill(name: &str, schemas: &[InputSchema]) -> Object {
 }
 
 fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
-    let by_skill = schemas.iter().fold(Object::default(), |all, found| {
-        all.with(&found.capability, &found.schema)
-    });
+    let mut by_skill = Object::default();
+    for input in schemas {
+        by_skill.set(&input.capability, &input.schema);
+    }
+
     let description = "The JSON Schema of each skill's input, by the skill's id.";
     Some([
         object! { "uri": SCHEMAS_EXTENSION, "description": description, "params": by_skill.unless_empty()? },
     ])
 }
 
-/// The door's card. Unless everybody may see the agent, the card only repeats the target, and so
-/// reveals nothing but the `schemas` that its reader may see.
+/// Builds the agent card for a target.
+///
+/// `public_agent` is set only if the target is an agent that everyone may see. Otherwise, the card
+/// just repeats the target's name, and reveals nothing except `schemas`, which the caller has
+/// checked that the reader may see.
 #[must_use]
-pub fn card(target: &str, url: &str, public: Option<&Agent>, schemas: &[InputSchema]) -> Object {
-    let name = public.map_or(target, |agent| &agent.name);
+pub fn card(
+    target: &str,
+    url: &str,
+    public_agent: Option<&Agent>,
+    schemas: &[InputSchema],
+) -> Object {
+    let name = public_agent.map_or(target, |agent| &agent.name);
     let skill = |name: &str| skill(name, schemas);
-    let mut skills: Vec<Object> = public
+    let mut skills: Vec<Object> = public_agent
         .iter()
         .flat_map(|agent| &agent.capabilities)
         .map(|name| skill(name))
         .collect();
-    skills.extend(skills.is_empty().then(|| skill(target)));
+    if skills.is_empty() {
+        skills.push(skill(target));
+    }
+
     object! {
         "name": name,
         "description": format!("{name}, served by Muster."),
@@ -66,7 +81,7 @@ pub fn card(target: &str, url: &str, public: Option<&Agent>, schemas: &[InputSch
     }
 }
 
-/// How to call a server.
+/// How to call an A2A server, according to its agent card.
 #[derive(Clone, Debug)]
 pub struct Interface {
     pub url: Option<String>,
@@ -83,7 +98,7 @@ impl Interface {
 
     #[must_use]
     pub fn of(card: &Object) -> Self {
-        let is_ours = |interface: &Object| {
+        let is_supported = |interface: &Object| {
             interface
                 .text("protocolBinding")
                 .eq_ignore_ascii_case("JSONRPC")
@@ -92,7 +107,7 @@ impl Interface {
         let interface = card
             .objects("supportedInterfaces")
             .into_iter()
-            .find(is_ours)
+            .find(is_supported)
             .unwrap_or_default();
 
         Self {

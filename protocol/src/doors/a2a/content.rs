@@ -1,4 +1,4 @@
-//! A2A's parts and messages, in both directions.
+//! Converts parts and messages between Muster's format and A2A's.
 
 use super::A2A;
 use crate::base::error_code::Refusal;
@@ -6,48 +6,53 @@ use crate::doors::history::{Message, base64_in, data_part, file_part};
 use crate::doors::object::{Object, invalid, object};
 use crate::streams::part::{Part, PartKind};
 
-/// Protobuf's JSON allows both spellings of a field.
-pub(super) fn in_camel_case(sent: &Object) -> Object {
-    sent.fields().fold(Object::default(), |all, (name, value)| {
+/// Converts field names to camel case. A2A uses Protobuf's JSON mapping, which also allows snake
+/// case.
+pub(super) fn in_camel_case(object: &Object) -> Object {
+    let mut converted = Object::default();
+    for (name, value) in object.fields() {
         let mut words = name.split('_');
-        let mut name = words.next().unwrap_or_default().to_owned();
+        let mut camel_name = words.next().unwrap_or_default().to_owned();
         for mut letters in words.map(str::chars) {
-            name.extend(
-                letters
-                    .next()
-                    .map(|first| first.to_ascii_uppercase())
-                    .into_iter()
-                    .chain(letters),
-            );
+            if let Some(first) = letters.next() {
+                camel_name.push(first.to_ascii_uppercase());
+            }
+            camel_name.extend(letters);
         }
 
-        all.with_nullable(&name, Some(value))
-    })
+        converted = converted.with_nullable(&camel_name, Some(value));
+    }
+
+    converted
 }
 
-/// `extra` is what the part's artifact or message adds.
-pub(super) fn read_part(sent: &Object, extra: Object) -> Result<Part, Refusal> {
-    let sent = in_camel_case(sent);
-    let media_type = sent
+/// Parses an A2A part. `extra` has the fields of the enclosing artifact or message, which are
+/// stored with the part.
+pub(super) fn read_part(a2a_part: &Object, extra: Object) -> Result<Part, Refusal> {
+    let a2a_part = in_camel_case(a2a_part);
+    let media_type = a2a_part
         .optional::<String>("mediaType")?
         .filter(|media_type| !media_type.is_empty());
-    let inline = |raw: String| {
+    let to_data_url = |raw: String| {
         format!(
             "data:{};base64,{raw}",
             media_type.as_deref().unwrap_or("application/octet-stream")
         )
     };
 
-    let (part, own): (_, &[&str]) = if let Some(text) = sent.optional("text")? {
+    let (part, preserved_fields): (_, &[&str]) = if let Some(text) = a2a_part.optional("text")? {
         (Part::of_text(text), &["metadata", "mediaType", "filename"])
-    } else if let Some(url) = sent.optional("url")?.or(sent.optional("raw")?.map(inline)) {
+    } else if let Some(url) = a2a_part
+        .optional("url")?
+        .or(a2a_part.optional("raw")?.map(to_data_url))
+    {
         (
-            file_part(&url, media_type, sent.optional("filename")?),
+            file_part(&url, media_type, a2a_part.optional("filename")?),
             &["metadata"],
         )
-    } else if sent.fields().any(|(name, _)| name == "data") {
+    } else if a2a_part.fields().any(|(name, _)| name == "data") {
         (
-            data_part("data", &sent.json("data")),
+            data_part("data", &a2a_part.json("data")),
             &["metadata", "mediaType", "filename"],
         )
     } else {
@@ -56,7 +61,11 @@ pub(super) fn read_part(sent: &Object, extra: Object) -> Result<Part, Refusal> {
             "contains a part that has no `text`, `raw`, `url` or `data` field",
         ));
     };
-    Ok(A2A.with_extra(part, extra.with("part", &sent.only(own).unless_empty())))
+
+    Ok(A2A.with_extra(
+        part,
+        extra.with("part", &a2a_part.only(preserved_fields).unless_empty()),
+    ))
 }
 
 pub(super) fn write_part(part: &Part) -> Option<Object> {
@@ -76,14 +85,15 @@ pub(super) fn write_part(part: &Part) -> Option<Object> {
     Some(written.or(own_fields(part)))
 }
 
-/// The fields that A2A defines for a part. Python's client refuses any other.
+/// Returns the stored A2A fields of a part. Only the fields that A2A defines are returned, because
+/// the Python client rejects any other.
 pub(super) fn own_fields(part: &Part) -> Object {
     A2A.extra(part)
         .object("part")
         .only(&["metadata", "mediaType", "filename"])
 }
 
-/// A client's message, without its task and its context.
+/// Formats a user's message, without `taskId` and `contextId`.
 pub(super) fn write_message(message: &Message) -> Object {
     let parts: Vec<Object> = message.parts.iter().filter_map(write_part).collect();
     let extra = message
@@ -92,15 +102,17 @@ pub(super) fn write_message(message: &Message) -> Object {
     object! { "messageId": message.id, "role": "ROLE_USER", "parts": parts }.or(extra)
 }
 
-/// An `answer` part as a client's message.
+/// Formats an `answer` part as a user's message.
 pub(super) fn write_answer(answer: &Part) -> Object {
     let value = answer.get("value").or(answer.get("error"));
     let part = value
         .and_then(|value| write_part(&Part::of_document("data", value)?))
         .unwrap_or_else(|| object! { "text": "" });
-    let sent = A2A
+
+    let original_fields = A2A
         .extra(answer)
         .only(&["messageId", "parts", "metadata", "extensions"]);
-    sent.with("role", "ROLE_USER")
+    original_fields
+        .with("role", "ROLE_USER")
         .or(object! { "messageId": answer.get("question"), "parts": [part] })
 }

@@ -1,8 +1,9 @@
-//! Sends a turn's message or answer to a server, and reads its task's events as parts.
+//! Lets `muster connect` forward a task to an A2A server. It sends the user's message or answer,
+//! and converts the events of the server's task into parts.
 //!
-//! The server keeps the history. Once the server has a message, the relay writes the id of the
-//! server's task as a `raw` part, and a step. A later attempt then follows that task instead of
-//! sending the message again.
+//! The A2A server stores the history itself. Once the server has accepted a message, the id of its
+//! task is written as a `raw` part, followed by a `step` part so that a restart does not discard
+//! the id. A later attempt then follows that remote task instead of sending the message again.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,7 +22,7 @@ use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome};
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, fingerprint};
 
-/// The id of the server's task, from the `raw` part that records it.
+/// Returns the id of the server's task, if this is the `raw` part that records it.
 #[must_use]
 pub fn remote_task(part: &Part) -> Option<String> {
     A2A.event(part)?.string("taskId")
@@ -36,17 +37,18 @@ pub fn cancellation(task: &str, interface: &Interface) -> Object {
     call("CancelTask", object! { "id": task }, interface)
 }
 
-/// `may_subscribe` is false after [`Outcome::NotStreamed`].
+/// Builds the next request to the server. `may_subscribe` is false after [`Outcome::NotStreamed`].
 #[must_use]
-pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -> Exchange {
-    let parts = &claimed.turn.parts;
-    let task = parts.iter().rev().find_map(remote_task);
-    let last = parts
+pub fn exchange(relayed: &Claimed, interface: &Interface, may_subscribe: bool) -> Exchange {
+    let parts = &relayed.turn.parts;
+    let remote_task_id = parts.iter().rev().find_map(remote_task);
+    let last_exchange = parts
         .iter()
         .rfind(|part| part.kind == PartKind::Answer || remote_task(part).is_some());
+
     let mut decoder = TaskDecoder::after(parts);
-    let message = match last {
-        None => claimed
+    let message = match last_exchange {
+        None => relayed
             .turn
             .message
             .as_ref()
@@ -54,6 +56,7 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
             .unwrap_or_default()
             .without(&["referenceTaskIds"]),
         Some(answer) if answer.kind == PartKind::Answer => write_answer(answer),
+        // The server already has the latest message, so only its task needs to be followed.
         Some(_) => {
             decoder.has_noted_task = true;
             decoder.is_streamed = interface.streams && may_subscribe;
@@ -63,62 +66,63 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
                 "GetTask"
             };
             return (
-                call(method, object! { "id": task }, interface),
+                call(method, object! { "id": remote_task_id }, interface),
                 Box::new(decoder),
             );
         }
     };
 
-    // A server may have chosen a context of its own.
-    let all = claimed
+    // The server may have chosen its own context id in an earlier response.
+    let all_parts = relayed
         .earlier
         .iter()
-        .chain([&claimed.turn])
+        .chain([&relayed.turn])
         .flat_map(|turn| &turn.parts);
-    let context = all.rev().find_map(|part| {
+    let context_id = all_parts.rev().find_map(|part| {
         A2A.event(part)?
             .string("contextId")
             .filter(|id| !id.is_empty())
     });
 
     let ids = object! {
-        "messageId": format!("{}-{}", claimed.turn.id, last.map_or(0, seq_of)),
-        "contextId": context.as_ref().unwrap_or(&claimed.thread),
-        "taskId": task,
+        "messageId": format!("{}-{}", relayed.turn.id, last_exchange.map_or(0, seq_of)),
+        "contextId": context_id.as_ref().unwrap_or(&relayed.thread),
+        "taskId": remote_task_id,
     };
-    let options = claimed.options(A2A, &[]);
+    let options = relayed.options(A2A, &[]);
 
-    // Only the output modes are passed on: a push configuration would have the server call an
-    // address of the user's choice.
+    // Only the output modes are passed on. A push notification setting would make the server call
+    // an address that the user has chosen.
     let configuration = options
         .object("configuration")
         .only(&["acceptedOutputModes"])
         .unless_empty();
     let params = object! { "message": ids.or(message), "configuration": configuration, "metadata": options.get("metadata") };
+
     decoder.has_sent = true;
     decoder.is_streamed = interface.streams;
-    (
-        call(
-            if interface.streams {
-                "SendStreamingMessage"
-            } else {
-                "SendMessage"
-            },
-            params,
-            interface,
-        ),
-        Box::new(decoder),
-    )
+    let method = if interface.streams {
+        "SendStreamingMessage"
+    } else {
+        "SendMessage"
+    };
+    (call(method, params, interface), Box::new(decoder))
 }
 
-/// What the stream has of an artifact.
+/// The content of one artifact that has already been written to the task's stream.
 #[derive(Default)]
 struct Written {
     text: String,
-    /// The fingerprints of the artifact's files and data.
+    /// The fingerprints of the artifact's file and data parts.
     others: Vec<u64>,
-    /// The id of the part that more text extends, and that part's A2A fields.
-    open: Option<(String, Object)>,
+    /// The text part that further text would extend.
+    open: Option<OpenTextPart>,
+}
+
+struct OpenTextPart {
+    id: String,
+    /// The A2A fields of the part. Text with different fields starts a new part.
+    fields: Object,
 }
 
 #[derive(Default)]
@@ -127,13 +131,13 @@ struct TaskDecoder {
     is_streamed: bool,
     has_noted_task: bool,
     artifacts: HashMap<String, Written>,
-    /// The ids of the status messages that the stream has.
+    /// The ids of the status messages that are already in the task's stream.
     said: HashSet<String>,
-    /// The number in the newest text's id. It starts at the last seq, so no earlier attempt has
-    /// used a later number.
+    /// The number in the id of the newest text part. It starts at the stream's last sequence
+    /// number, so that the ids differ from those of earlier attempts.
     count: usize,
-    /// A waiting status in the first event after an answer. The server may be showing its task as
-    /// it was before that answer, so the status counts only if no event follows.
+    /// An input request in the first event after an answer was sent. The server may be reporting
+    /// its state from before the answer, so this status is used only if no other event follows.
     stale_status: Option<Object>,
 }
 
@@ -144,46 +148,48 @@ fn fingerprint_of(part: &Part) -> u64 {
 impl Written {
     fn add(&mut self, part: &Part) {
         self.text.push_str(part.text());
-        self.others
-            .extend((part.kind != PartKind::Text).then(|| fingerprint_of(part)));
+        if part.kind != PartKind::Text {
+            self.others.push(fingerprint_of(part));
+        }
     }
 
-    /// What a whole artifact has beyond the written parts; `None` if the artifact does not begin
-    /// with those parts.
-    fn rest_of(&self, whole: &[Part]) -> Option<Vec<Part>> {
-        let mut text = self.text.as_str();
-        let mut others = self.others.iter();
-        let mut rest = Vec::new();
-        for part in whole {
+    /// Returns the parts of a complete artifact that have not been written yet. Returns `None` if
+    /// the artifact does not start with the content that has been written.
+    fn rest_of(&self, artifact_parts: &[Part]) -> Option<Vec<Part>> {
+        let mut unmatched_text = self.text.as_str();
+        let mut unmatched_fingerprints = self.others.iter();
+        let mut new_parts = Vec::new();
+        for part in artifact_parts {
             if part.kind != PartKind::Text {
-                match others.next() {
+                match unmatched_fingerprints.next() {
                     Some(written) if *written != fingerprint_of(part) => return None,
                     Some(_) => {}
-                    None => rest.push(part.clone()),
+                    None => new_parts.push(part.clone()),
                 }
-            } else if let Some(after) = text.strip_prefix(part.text()) {
-                text = after;
+            } else if let Some(after) = unmatched_text.strip_prefix(part.text()) {
+                unmatched_text = after;
             } else {
-                rest.push(
-                    part.clone()
-                        .with_text(part.text().strip_prefix(std::mem::take(&mut text))?),
-                );
+                let new_text = part
+                    .text()
+                    .strip_prefix(std::mem::take(&mut unmatched_text))?;
+                new_parts.push(part.clone().with_text(new_text));
             }
         }
 
-        (text.is_empty() && others.next().is_none()).then_some(rest)
+        (unmatched_text.is_empty() && unmatched_fingerprints.next().is_none()).then_some(new_parts)
     }
 }
 
 impl TaskDecoder {
+    /// Creates a decoder that continues after the parts that earlier attempts have written.
     fn after(parts: &[Part]) -> Self {
-        let said = parts
+        let status_message_ids = parts
             .iter()
             .filter_map(|part| A2A.extra(part).string("messageId"))
             .collect();
         let last_seq = parts.last().map_or(0, seq_of);
         let mut decoder = Self {
-            said,
+            said: status_message_ids,
             count: usize::try_from(last_seq).unwrap_or_default(),
             ..Self::default()
         };
@@ -193,7 +199,9 @@ impl TaskDecoder {
                 .artifacts
                 .entry(artifact.head.text("artifactId").into())
                 .or_default();
-            artifact.parts.iter().for_each(|part| written.add(part));
+            for part in &artifact.parts {
+                written.add(part);
+            }
         }
 
         decoder
@@ -219,47 +227,52 @@ impl TaskDecoder {
             .artifacts
             .entry(artifact.required("artifactId")?)
             .or_default();
-        let sent = artifact.list("parts")?;
-        let mut new: Vec<Part> = sent
+        let a2a_parts = artifact.list("parts")?;
+        let mut new_parts: Vec<Part> = a2a_parts
             .iter()
             .map(|part| read_part(part, artifact.only(OF_ARTIFACT)))
             .collect::<Result<_, _>>()?;
 
         let mut replaces = false;
         if !update.is("append") {
-            match written.rest_of(&new) {
-                Some(rest) => new = rest,
-                None => (*written, replaces) = (Written::default(), true),
+            match written.rest_of(&new_parts) {
+                Some(rest) => new_parts = rest,
+                None => {
+                    *written = Written::default();
+                    replaces = true;
+                }
             }
         }
 
-        let count = new.len();
-        for (place, mut part) in new.into_iter().enumerate() {
+        let part_count = new_parts.len();
+        for (index, mut part) in new_parts.into_iter().enumerate() {
             written.add(&part);
             let fields = A2A.extra(&part).object("part");
 
-            // A task that is followed again may list each chunk so far as a part of its own.
-            let may_join = place == 0 || !self.has_sent;
+            // When the relay resumes a task, the server may list each earlier chunk as a separate
+            // part.
+            let may_extend_text = index == 0 || !self.has_sent;
             let open = written
                 .open
                 .take()
-                .filter(|(_, open)| may_join && *open == fields);
+                .filter(|open| may_extend_text && open.fields == fields);
 
             if part.kind == PartKind::Text {
-                self.count += usize::from(open.is_none());
-                part = part.with(
-                    "id",
-                    &written
-                        .open
-                        .insert(open.unwrap_or_else(|| (format!("text-{}", self.count), fields)))
-                        .0,
-                );
+                let open = open.unwrap_or_else(|| {
+                    self.count += 1;
+                    OpenTextPart {
+                        id: format!("text-{}", self.count),
+                        fields,
+                    }
+                });
+                part = part.with("id", &open.id);
+                written.open = Some(open);
             }
 
-            let is_last = update.is("lastChunk") && place + 1 == count;
+            let is_last = update.is("lastChunk") && index + 1 == part_count;
             let extra = A2A
                 .extra(&part)
-                .with(REPLACES, &(replaces && place == 0).then_some(true))
+                .with(REPLACES, &(replaces && index == 0).then_some(true))
                 .with("lastChunk", &is_last.then_some(true));
             parts.push(A2A.with_extra(part, extra));
         }
@@ -278,14 +291,14 @@ impl TaskDecoder {
         let extra = message
             .only(&["messageId", "metadata", "extensions"])
             .with(STATUS, state.as_str());
-        let said: Vec<Part> = message
+        let message_parts: Vec<Part> = message
             .list("parts")?
             .iter()
             .map(|part| read_part(part, extra.clone()))
             .collect::<Result<_, _>>()?;
 
-        let text =
-            Some(said.iter().map(Part::text).collect::<String>()).filter(|text| !text.is_empty());
+        let text = Some(message_parts.iter().map(Part::text).collect::<String>())
+            .filter(|text| !text.is_empty());
         let failed = |kind| {
             Outcome::Failed(Failure::lasting(
                 kind,
@@ -315,19 +328,20 @@ impl TaskDecoder {
                     && state != State::Completed
                     && self.said.contains(&*message.text("messageId"));
                 let repeats_artifact = state == State::Completed
-                    && said.iter().all(|part| part.kind == PartKind::Text)
+                    && message_parts.iter().all(|part| part.kind == PartKind::Text)
                     && self
                         .artifacts
                         .values()
                         .any(|written| Some(&written.text) == text.as_ref());
 
                 // Some servers echo the user's message here.
-                let is_news = !is_repeated && message.text("role") != "ROLE_USER";
-                if is_news && repeats_artifact {
-                    // Only this protocol's clients tell a status from the answer.
+                let is_new = !is_repeated && message.text("role") != "ROLE_USER";
+                if is_new && repeats_artifact {
+                    // Only A2A clients can distinguish a status message from the answer. A `raw`
+                    // part hides the duplicate from all other clients.
                     parts.push(A2A.raw(&object! { "message": message }));
-                } else if is_news {
-                    parts.extend(said.into_iter().map(separate));
+                } else if is_new {
+                    parts.extend(message_parts.into_iter().map(separate));
                 }
 
                 (state == State::Completed).then_some(Outcome::Completed(None))
@@ -337,22 +351,21 @@ impl TaskDecoder {
 
     fn task(&mut self, task: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
         self.note_task(&task.required::<String>("id")?, task, parts);
-        task.list("artifacts")?
-            .iter()
-            .try_for_each(|artifact| self.artifact(artifact, &Object::default(), parts))?;
+        for artifact in task.list("artifacts")? {
+            self.artifact(&artifact, &Object::default(), parts)?;
+        }
+
         let status: Object = task.required("status")?;
         match self.status(&status, parts)? {
             Some(Outcome::Asking(_)) if self.is_streamed && self.has_sent => {
                 self.stale_status = Some(status)
             }
             None if !self.is_streamed => {
-                // The next request starts from what is kept.
-                parts.extend(
-                    parts
-                        .last()
-                        .is_some_and(|last| last.kind != PartKind::Step)
-                        .then(|| Part::new(PartKind::Step)),
-                );
+                // A `step` part makes the output so far survive a restart, so the next poll can
+                // continue from there.
+                if parts.last().is_some_and(|last| last.kind != PartKind::Step) {
+                    parts.push(Part::new(PartKind::Step));
+                }
                 return Ok(Some(Outcome::NotStreamed));
             }
             outcome => return Ok(outcome),
@@ -435,7 +448,8 @@ impl Decoder for TaskDecoder {
     }
 }
 
-/// Keeps a text from being folded into its neighbours.
+/// Gives a text part its own id and marks it as done, so that it is not merged with the text around
+/// it.
 fn separate(part: Part) -> Part {
     if part.kind == PartKind::Text {
         part.with("id", STATUS).with("done", &true)

@@ -1,4 +1,5 @@
-//! Writes a task as a stream: the task itself, then updates of its artifacts and its status.
+//! Streams a task to an A2A client: first the task itself, and then updates of its artifacts and
+//! its status.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,35 +20,38 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::Ending;
 use crate::tasks::record::questions::Question;
 
-/// The JavaScript client takes events below 4 MiB, and escapes can make a text six times as long.
+/// The JavaScript client accepts only events below 4 MiB, and JSON escapes can make a text six
+/// times as long.
 const TEXT_BYTES_MAX: usize = 512 * 1024;
 const TASK_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 pub struct TaskEncoder {
+    /// The id of the JSON-RPC request, which every event repeats.
     request: Json,
     view: TaskView,
-    /// A subscription outlasts waits.
+    /// Whether the response continues when the task waits for input. Only a subscription continues.
     at_wait: Flow,
-    /// Whether the client's last status is that the task works.
+    /// Whether the last status sent to the client was `working`.
     is_working: bool,
-    /// The questions in the client's last status.
+    /// The questions in the last status sent to the client.
     asked: Vec<Question>,
+    /// The state of each text part, by its sequence number.
     texts: HashMap<u64, Text>,
-    /// The ids of the artifacts that the client has.
+    /// The ids of the artifacts that have been sent to the client.
     artifacts: HashSet<String>,
     last_seq: u64,
 }
 
 struct Text {
     sent: usize,
-    /// The part's `extra` at the last update. `head` and `fields` were read from it, and hold until
-    /// it changes.
+    /// The part's `extra` at the last update. The two fields below were parsed from it, and are
+    /// valid until it changes.
     extra: Option<Json>,
     head: Object,
     fields: Object,
 }
 
-/// An update is sent for each token, so this type serialises it in one pass.
+/// An update is sent for every token, so it has a type that serializes in one pass.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 enum Update<'a> {
@@ -68,7 +72,7 @@ struct Artifact<'a> {
     parts: [Object; 1],
 }
 
-/// Whether an update adds to its artifact, and whether the artifact ends with that update.
+/// Where an update belongs in its artifact.
 #[derive(Clone, Copy)]
 struct Position {
     append: bool,
@@ -76,22 +80,22 @@ struct Position {
 }
 
 fn ends_artifact(part: &Part, extra: &Object) -> bool {
-    let is_whole = part.kind != PartKind::Text && extra.is_empty() && part.get("id").is_none();
-    is_whole || extra.is("lastChunk")
+    let is_self_contained =
+        part.kind != PartKind::Text && extra.is_empty() && part.get("id").is_none();
+    is_self_contained || extra.is("lastChunk")
 }
 
 impl TaskEncoder {
     #[must_use]
-    pub fn new(request: Json, view: TaskView, at_wait: Flow) -> Self {
-        let (asked, texts, artifacts) = Default::default();
+    pub fn new(request_id: Json, view: TaskView, flow_on_wait: Flow) -> Self {
         Self {
-            request,
+            request: request_id,
             is_working: view.running == State::Working,
             view,
-            at_wait,
-            asked,
-            texts,
-            artifacts,
+            at_wait: flow_on_wait,
+            asked: Vec::new(),
+            texts: HashMap::new(),
+            artifacts: HashSet::new(),
             last_seq: 0,
         }
     }
@@ -105,12 +109,12 @@ impl TaskEncoder {
 
     fn update(
         &self,
-        head: &Object,
+        artifact_head: &Object,
         part: Object,
         Position { append, is_last }: Position,
     ) -> Object {
         let artifact = Artifact {
-            head,
+            head: artifact_head,
             parts: [part],
         };
         response(
@@ -127,7 +131,7 @@ impl TaskEncoder {
 
     fn text_updates(
         &self,
-        head: &Object,
+        artifact_head: &Object,
         fields: &Object,
         mut text: &str,
         mut position: Position,
@@ -136,7 +140,7 @@ impl TaskEncoder {
         while text.len() > TEXT_BYTES_MAX {
             let (piece, rest) = text.split_at(text.floor_char_boundary(TEXT_BYTES_MAX));
             events.push(self.update(
-                head,
+                artifact_head,
                 fields.clone().with("text", piece),
                 Position {
                     is_last: false,
@@ -147,25 +151,25 @@ impl TaskEncoder {
             position.append = true;
         }
 
-        events.push(self.update(head, fields.clone().with("text", text), position));
+        events.push(self.update(artifact_head, fields.clone().with("text", text), position));
     }
 
-    /// Replaces all that the client has of an artifact.
-    fn replace(&self, head: &Object, parts: Vec<Object>, events: &mut Vec<Object>) {
-        for (place, part) in parts.into_iter().enumerate() {
+    /// Replaces the client's entire copy of an artifact.
+    fn replace(&self, artifact_head: &Object, parts: Vec<Object>, events: &mut Vec<Object>) {
+        for (index, part) in parts.into_iter().enumerate() {
             let position = Position {
-                append: place > 0,
+                append: index > 0,
                 is_last: false,
             };
             match part.string("text") {
-                Some(text) => self.text_updates(head, &part, &text, position, events),
-                None => events.push(self.update(head, part, position)),
+                Some(text) => self.text_updates(artifact_head, &part, &text, position, events),
+                None => events.push(self.update(artifact_head, part, position)),
             }
         }
     }
 
-    /// Ends the open artifacts. The last update replaces its artifact with the whole, since
-    /// Google's ADK keeps no other.
+    /// Ends the open artifacts. The final update repeats the complete artifact, because Google's
+    /// Agent Development Kit (ADK) keeps only that update.
     fn end_artifacts(&self, parts: &[Part], events: &mut Vec<Object>) {
         for artifact in artifacts(parts) {
             if artifact
@@ -176,11 +180,11 @@ impl TaskEncoder {
                 continue;
             }
 
-            let whole = artifact
+            let complete_artifact = artifact
                 .head
                 .clone()
                 .with("parts", &artifact.written_parts());
-            if whole.bytes() > TASK_BYTES_MAX {
+            if complete_artifact.bytes() > TASK_BYTES_MAX {
                 let position = Position {
                     append: true,
                     is_last: true,
@@ -189,8 +193,9 @@ impl TaskEncoder {
                 continue;
             }
 
-            let update = object! { "artifact": whole, "append": false, "lastChunk": true }
-                .or(self.view.ids());
+            let update =
+                object! { "artifact": complete_artifact, "append": false, "lastChunk": true }
+                    .or(self.view.ids());
             events.push(response(
                 &self.request,
                 &object! { "artifactUpdate": update },
@@ -198,7 +203,8 @@ impl TaskEncoder {
         }
     }
 
-    /// Writes a part that only adds tokens to an open text. Returns false for any other part.
+    /// Handles the common case of a part that only adds tokens to an open text. Returns false for
+    /// any other part.
     fn token(&mut self, part: &Part, events: &mut Vec<Object>) -> bool {
         let seq = seq_of(part);
         let Some(text) = self
@@ -210,7 +216,9 @@ impl TaskEncoder {
         };
 
         let delta = unsent(part.text(), &mut text.sent);
-        if let Some(text) = self.texts.get(&seq).filter(|_| !delta.is_empty()) {
+        if !delta.is_empty()
+            && let Some(text) = self.texts.get(&seq)
+        {
             self.text_updates(
                 &text.head,
                 &text.fields,
@@ -226,9 +234,17 @@ impl TaskEncoder {
         true
     }
 
-    fn artifact_part(&mut self, part: &Part, head: Object, is_new: bool, events: &mut Vec<Object>) {
+    fn artifact_part(
+        &mut self,
+        part: &Part,
+        artifact_head: Object,
+        is_new: bool,
+        events: &mut Vec<Object>,
+    ) {
         let extra = A2A.extra(part);
-        let is_first = self.artifacts.insert(head.text("artifactId").into());
+        let is_first = self
+            .artifacts
+            .insert(artifact_head.text("artifactId").into());
         let replaces = if is_new {
             extra.is(REPLACES)
         } else {
@@ -240,15 +256,16 @@ impl TaskEncoder {
             is_last: ends_artifact(part, &extra),
         };
         if part.kind != PartKind::Text {
-            return events.extend(write_part(part).map(|part| self.update(&head, part, position)));
+            return events
+                .extend(write_part(part).map(|part| self.update(&artifact_head, part, position)));
         }
 
-        let mut sent = self.texts.get(&seq_of(part)).map_or(0, |text| text.sent);
+        let mut sent_bytes = self.texts.get(&seq_of(part)).map_or(0, |text| text.sent);
         let fields = own_fields(part);
         self.text_updates(
-            &head,
+            &artifact_head,
             &fields,
-            unsent(part.text(), &mut sent),
+            unsent(part.text(), &mut sent_bytes),
             position,
             events,
         );
@@ -256,9 +273,9 @@ impl TaskEncoder {
         self.texts.insert(
             seq_of(part),
             Text {
-                sent,
+                sent: sent_bytes,
                 extra: part.get("extra").cloned(),
-                head,
+                head: artifact_head,
                 fields,
             },
         );
@@ -266,13 +283,15 @@ impl TaskEncoder {
 }
 
 impl Encoder for TaskEncoder {
-    fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
-        for (part, head) in parts.iter().filter_map(|part| Some((part, head_of(part)?))) {
-            self.artifact_part(part, head, true, &mut Vec::new());
+    fn begin(&mut self, parts: &[Part], is_output_complete: bool, events: &mut Vec<Object>) {
+        // The events are discarded. This only records the parts as sent, because the task object
+        // below contains them.
+        for (part, artifact_head) in parts.iter().filter_map(|part| Some((part, head_of(part)?))) {
+            self.artifact_part(part, artifact_head, true, &mut Vec::new());
         }
 
         self.last_seq = parts.last().map_or(0, seq_of);
-        if is_all && self.at_wait == Flow::Continue {
+        if is_output_complete && self.at_wait == Flow::Continue {
             self.asked = open_questions(parts);
             self.is_working = false;
         }
@@ -282,17 +301,19 @@ impl Encoder for TaskEncoder {
             .with_status(parts, self.view.waiting(parts, &self.asked));
         self.view.message = None;
         self.view.steering.clear();
+
         if task.bytes() <= TASK_BYTES_MAX {
             return events.push(response(&self.request, &object! { "task": task }));
         }
 
+        // The task is too large for one event, so its artifacts follow as separate updates.
         events.push(response(
             &self.request,
             &object! { "task": task.without(&["artifacts", "history"]) },
         ));
-        artifacts(parts)
-            .iter()
-            .for_each(|artifact| self.replace(&artifact.head, artifact.written_parts(), events));
+        for artifact in artifacts(parts) {
+            self.replace(&artifact.head, artifact.written_parts(), events);
+        }
     }
 
     fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
@@ -313,8 +334,8 @@ impl Encoder for TaskEncoder {
         let is_new = seq_of(part) > self.last_seq;
         self.last_seq = self.last_seq.max(seq_of(part));
         let extra = A2A.extra(part);
-        if let Some(head) = head_of(part) {
-            self.artifact_part(part, head, is_new, events);
+        if let Some(artifact_head) = head_of(part) {
+            self.artifact_part(part, artifact_head, is_new, events);
         } else if extra.has(STATUS) && extra.text(STATUS) != State::Completed.as_str() {
             let message = self
                 .view
@@ -331,11 +352,13 @@ impl Encoder for TaskEncoder {
             .collect();
 
         for changed in artifacts(discarded) {
-            // An artifact can neither be removed nor be without parts.
-            let rest = kept
-                .get(&changed.head.string("artifactId"))
-                .map_or_else(|| vec![object! { "text": "" }], |rest| rest.written_parts());
-            self.replace(&changed.head, rest, events);
+            // A2A cannot remove an artifact or leave it without parts, so an emptied artifact gets
+            // an empty text.
+            let remaining_parts = kept.get(&changed.head.string("artifactId")).map_or_else(
+                || vec![object! { "text": "" }],
+                |remaining_parts| remaining_parts.written_parts(),
+            );
+            self.replace(&changed.head, remaining_parts, events);
         }
 
         Flow::Continue
@@ -352,6 +375,7 @@ impl Encoder for TaskEncoder {
             self.is_working = false;
             events.push(self.status(&self.view.waiting(parts, open)));
         }
+
         self.at_wait
     }
 

@@ -1,4 +1,4 @@
-//! JSON-RPC's responses, and A2A's errors.
+//! JSON-RPC responses, and the errors that A2A defines.
 
 use serde::Serialize;
 
@@ -7,7 +7,7 @@ use crate::base::json::Json;
 use crate::doors::follower::INTERRUPTED;
 use crate::doors::object::{Object, object};
 
-/// An error's number, and the `reason` in its details.
+/// A JSON-RPC error number, and the `reason` that goes into the error's details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Code(pub(super) i32, &'static str);
 
@@ -22,14 +22,16 @@ pub const NO_PUSH: Code = Code(-32_003, "PUSH_NOTIFICATION_NOT_SUPPORTED");
 pub const UNSUPPORTED: Code = Code(-32_004, "UNSUPPORTED_OPERATION");
 pub const CONTENT_TYPE_NOT_SUPPORTED: Code = Code(-32_005, "CONTENT_TYPE_NOT_SUPPORTED");
 pub const VERSION_NOT_SUPPORTED: Code = Code(-32_009, "VERSION_NOT_SUPPORTED");
-/// For the refusals that A2A leaves to HTTP.
+/// The error number for errors that A2A reports through the HTTP status, such as a missing
+/// credential.
 const REFUSED: i32 = -32_000;
 
 #[derive(Debug)]
 pub struct Error {
     code: Code,
     message: String,
-    /// Set for an error that A2A leaves to HTTP. The response then has this refusal's status.
+    /// Set if A2A reports this error through the HTTP status. The response then uses the status of
+    /// this API error.
     pub refusal: Option<Box<Refusal>>,
 }
 
@@ -87,7 +89,7 @@ impl Error {
     }
 }
 
-/// The status and the body for a refusal before the call was read.
+/// Returns the HTTP status and the body for an error that occurred before the call was parsed.
 #[must_use]
 pub fn refused(refusal: &Refusal) -> (u16, Object) {
     (

@@ -1,10 +1,13 @@
-//! A2A 1.0 over JSON-RPC.
+//! The Agent2Agent protocol (A2A), version 1.0, over JSON-RPC.
 //!
 //! # Layout
-//! * [`request`]: a client's call; [`error`]: its errors; [`card`]: the agent card
-//! * `content`: A2A's parts in both directions; `artifacts`: output as artifacts
-//! * [`view`]: a task; [`encoder`]: its events
-//! * [`decoder`]: the relay's request, and a server's events as parts
+//! * [`request`] parses a client's call, [`error`] defines the errors, and [`card`] builds the
+//!   agent card.
+//! * `content` converts A2A's parts and messages, and `artifacts` groups a task's output into
+//!   artifacts.
+//! * [`view`] formats a task, and [`encoder`] streams its events.
+//! * [`decoder`] lets `muster connect` call an A2A server, and converts that server's events into
+//!   parts.
 
 mod artifacts;
 pub mod card;

@@ -1,4 +1,4 @@
-//! A client's JSON-RPC call.
+//! Parses the JSON-RPC call of an A2A client.
 
 use super::content::{in_camel_case, own_fields, read_part};
 use super::error::{
@@ -33,11 +33,14 @@ pub enum Call {
     Cancel(String),
 }
 
-/// When the reply to a message is complete.
+/// When the server replies to a message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
+    /// As soon as the message is stored.
     AtOnce,
+    /// When the task has ended or waits for input.
     AtEndOrWait,
+    /// With a stream of events.
     Streamed,
 }
 
@@ -48,6 +51,7 @@ pub struct SendCall {
     pub history_length: Option<usize>,
     pub options: Object,
     message: Message,
+    /// The message as the client sent it.
     sent: Object,
 }
 
@@ -61,8 +65,8 @@ pub struct ListCall {
     pub with_artifacts: bool,
 }
 
-/// Reads a call. Also returns the call's id as the client wrote it, since an error has to repeat
-/// that id too.
+/// Parses a call. Also returns the call's id as the client wrote it, because an error response has
+/// to repeat the id too.
 pub fn read(
     body: &[u8],
     content_type: &str,
@@ -70,6 +74,8 @@ pub fn read(
     depth_max: usize,
 ) -> (Json, Result<Call, Error>) {
     let envelope = Object::read(body, depth_max);
+
+    // An id must not be an object, a list or a boolean.
     let id = envelope
         .as_ref()
         .map(|envelope| envelope.json("id"))
@@ -126,7 +132,7 @@ fn no_push() -> Error {
     )
 }
 
-/// Protobuf has an empty string for an absent one.
+/// Returns a string field unless it is empty. Protobuf represents an absent string as an empty one.
 fn given(fields: &Object, name: &str) -> Result<Option<String>, Refusal> {
     Ok(fields
         .optional::<String>(name)?
@@ -135,13 +141,13 @@ fn given(fields: &Object, name: &str) -> Result<Option<String>, Refusal> {
 
 impl SendCall {
     fn read(params: &Object, is_streamed: bool) -> Result<Self, Error> {
-        let sent = in_camel_case(&params.required("message")?);
+        let raw_message = in_camel_case(&params.required("message")?);
         let configuration = in_camel_case(&params.optional("configuration")?.unwrap_or_default());
         if configuration.has("taskPushNotificationConfig") {
             return Err(no_push());
         }
 
-        let parts: Vec<Part> = sent
+        let parts: Vec<Part> = raw_message
             .list("parts")?
             .iter()
             .map(|part| read_part(part, Object::default()))
@@ -150,31 +156,32 @@ impl SendCall {
             return Err(invalid("message.parts", "must not be empty").into());
         }
 
-        let id =
-            given(&sent, "messageId")?.ok_or_else(|| invalid("message.messageId", "is missing"))?;
-        let extra = A2A.wrap(sent.without(&["messageId", "contextId", "taskId", "role", "parts"]));
+        let id = given(&raw_message, "messageId")?
+            .ok_or_else(|| invalid("message.messageId", "is missing"))?;
+        let extra =
+            A2A.wrap(raw_message.without(&["messageId", "contextId", "taskId", "role", "parts"]));
         let reply = match configuration.optional("returnImmediately")? {
             _ if is_streamed => Reply::Streamed,
             Some(true) => Reply::AtOnce,
             _ => Reply::AtEndOrWait,
         };
 
-        let for_worker = configuration.only(&["acceptedOutputModes"]).unless_empty();
+        let worker_configuration = configuration.only(&["acceptedOutputModes"]).unless_empty();
         Ok(Self {
-            task: given(&sent, "taskId")?,
-            context: given(&sent, "contextId")?,
+            task: given(&raw_message, "taskId")?,
+            context: given(&raw_message, "contextId")?,
             reply,
             history_length: configuration.optional("historyLength")?,
             options: params
                 .without(&["message", "configuration", "tenant"])
-                .with("configuration", &for_worker),
+                .with("configuration", &worker_configuration),
             message: Message {
                 id: Some(id),
                 parts,
                 extra,
                 ..Message::default()
             },
-            sent,
+            sent: raw_message,
         })
     }
 
@@ -185,7 +192,7 @@ impl SendCall {
         request
     }
 
-    /// The message as the text of a steering message.
+    /// Returns the message as text, for steering a task that is already running.
     #[must_use]
     pub fn text(&self) -> String {
         self.message
@@ -204,8 +211,8 @@ impl SendCall {
             .any(|part| part.kind == PartKind::File)
     }
 
-    /// Whether the same message has answered before. A retry of that message must not answer the
-    /// next question too.
+    /// Returns whether this message has already answered a question. A retry of the message must
+    /// not also answer the next question.
     #[must_use]
     pub fn is_repeated(&self, parts: &[Part]) -> bool {
         let mut answers = parts.iter().filter(|part| part.kind == PartKind::Answer);
@@ -217,27 +224,30 @@ impl SendCall {
             .only(&["messageId", "parts", "metadata", "extensions"])
     }
 
-    /// The message as answers. The list is empty if no question is open, and the message then
-    /// steers.
+    /// Converts the message into answers to the open questions. Returns an empty list if no
+    /// question is open, in which case the message is a steering message.
     pub fn answers(
         &self,
         open: &[Question],
         respondent: Respondent,
     ) -> Result<Vec<Answer>, Refusal> {
-        let data = || {
+        let data_values = || {
             self.message
                 .parts
                 .iter()
                 .filter_map(|part| part.get("data"))
         };
-        if let Some(listed) = data().find(|data| Object::of(Some(data)).has("answers")) {
+        if let Some(listed) =
+            data_values().find(|data_values| Object::of(Some(data_values)).has("answers"))
+        {
             return Ok(read_object::<AnswersRequest>(listed.as_str())?.answers);
         }
         let Some(question) = first_for(open, respondent) else {
             return Ok(Vec::new());
         };
 
-        // Google's ADK marks what the person has typed, and adds what other agents have said since.
+        // Google's Agent Development Kit (ADK) marks the parts that the person typed, and adds
+        // unmarked parts with what other agents have said.
         let is_typed = |part: &&Part| own_fields(part).object("metadata").is("is_user_input");
         let has_marks = self.message.parts.iter().any(|part| is_typed(&part));
         let text: String = self
@@ -248,18 +258,21 @@ impl SendCall {
             .map(Part::text)
             .collect();
 
-        let given = match data().next().filter(|_| text.is_empty()) {
-            Some(data) => data_answer(question, &response_in(data, &self.message.parts)),
-            None => typed_answer(question, &text),
+        let parsed_answer = match data_values().next() {
+            Some(data_values) if text.is_empty() => {
+                data_answer(question, &response_in(data_values, &self.message.parts))
+            }
+            _ => typed_answer(question, &text),
         };
         Ok(vec![Answer {
             extra: A2A.wrap(self.answer_extra()),
-            ..given
+            ..parsed_answer
         }])
     }
 }
 
-/// The value in a response to one of ADK's function calls. Other data is returned as it is.
+/// Unwraps the value from a response to one of ADK's function calls. Other data is returned
+/// unchanged.
 fn response_in(data: &Json, parts: &[Part]) -> Json {
     let is_response =
         |part: &Part| own_fields(part).object("metadata").text("adk_type") == "function_response";
@@ -269,10 +282,10 @@ fn response_in(data: &Json, parts: &[Part]) -> Json {
 
     let call = Object::of(Some(data));
     let response = call.object("response");
-    let result = response
-        .get("result")
-        .filter(|_| response.fields().count() == 1);
-    result.cloned().unwrap_or_else(|| call.json("response"))
+    match response.get("result") {
+        Some(result) if response.fields().count() == 1 => result.clone(),
+        _ => call.json("response"),
+    }
 }
 
 fn data_answer(question: &Question, data: &Json) -> Answer {
@@ -294,17 +307,12 @@ fn data_answer(question: &Question, data: &Json) -> Answer {
     }
 }
 
-/// ADK sends a program's answer as text: an object as JSON, and a boolean as Python prints it.
+/// Converts text into an answer. ADK also sends a program's answer as text: an object as JSON, and
+/// a boolean as `True` or `False`.
 fn typed_answer(question: &Question, text: &str) -> Answer {
     let is_approval = question.kind == QuestionKind::Approval;
     let wants_boolean = is_approval || Object::of(question.schema.as_ref()).kind() == "boolean";
-    if let Some(decision) = text
-        .trim()
-        .to_ascii_lowercase()
-        .parse::<bool>()
-        .ok()
-        .filter(|_| wants_boolean)
-    {
+    if wants_boolean && let Ok(decision) = text.trim().to_ascii_lowercase().parse::<bool>() {
         return answer(question, &decision);
     }
 
@@ -321,7 +329,7 @@ impl ListCall {
             return Err(invalid("pageSize", "must be from 1 to 100"));
         }
 
-        // The JavaScript client sends `UNRECOGNIZED` if it is given no state.
+        // The JavaScript client sends `UNRECOGNIZED` if its caller has not specified a state.
         let state = params.get("status").filter(|state| {
             !["0", "\"TASK_STATE_UNSPECIFIED\"", "\"UNRECOGNIZED\""].contains(&state.as_str())
         });
@@ -331,6 +339,7 @@ impl ListCall {
         let after = given(params, "pageToken")?
             .map(|token| token.parse())
             .transpose();
+
         Ok(Self {
             context: given(params, "contextId")?,
             state: state

@@ -1,4 +1,4 @@
-//! A task as A2A shows it.
+//! Formats a Muster task as an A2A task object.
 
 use super::A2A;
 use super::artifacts::{STATUS, artifacts};
@@ -15,11 +15,12 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::Question;
 use crate::tasks::record::{Ending, Note, Task, TaskStatus};
 
-/// The type of the error of a task that a relayed server has rejected.
+/// The error type of a task that `muster connect` forwarded to an A2A server, and which that server
+/// rejected.
 pub(super) const REJECTED: &str = "rejected";
 
 text_forms! {
-    /// In the order of their numbers, from 1.
+    /// An A2A task state. The variants are in the order of their Protobuf numbers, starting at 1.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum State {
         Submitted = "TASK_STATE_SUBMITTED",
@@ -79,7 +80,8 @@ impl State {
         }
     }
 
-    /// The status that every task in this state has; `None` if their statuses differ.
+    /// Returns the Muster status of all tasks in this state, or `None` if such tasks can have
+    /// different statuses.
     #[must_use]
     pub const fn status(self) -> Option<TaskStatus> {
         match self {
@@ -92,20 +94,21 @@ impl State {
     }
 }
 
-/// What is needed to show a task, besides its output.
+/// The information that is needed to format a task, apart from its output.
 pub struct TaskView {
     pub(super) id: TaskId,
     pub context: String,
-    /// The task's state while it neither waits nor has ended.
+    /// The state to report while the task is neither waiting for input nor ended.
     pub(super) running: State,
     pub updated_at: Timestamp,
     pub(super) message: Option<Object>,
+    /// The messages that were sent to the task while it was running.
     pub(super) steering: Vec<Object>,
     history_length: usize,
 }
 
 impl TaskView {
-    /// The view of a task that nobody has claimed yet.
+    /// Creates the view of a task that no worker has claimed yet.
     #[must_use]
     pub fn of_new(
         turn: Turn,
@@ -154,13 +157,14 @@ impl TaskView {
         object! { "taskId": self.id, "contextId": self.context }
     }
 
-    /// A message of the agent. `relayed` has the fields of a relayed server's message.
+    /// Builds a message from the agent, or returns `None` if there are no parts. If the message
+    /// came from another A2A server, `relayed` has its original fields.
     pub(super) fn said(&self, seq: u64, parts: &[Object], relayed: &Object) -> Option<Object> {
-        let own = object! { "messageId": format!("{}-{seq}", self.id), "role": "ROLE_AGENT", "parts": parts };
+        let default_fields = object! { "messageId": format!("{}-{seq}", self.id), "role": "ROLE_AGENT", "parts": parts };
         (!parts.is_empty()).then(|| {
             relayed
                 .only(&["messageId", "metadata", "extensions"])
-                .or(own)
+                .or(default_fields)
                 .or(self.ids())
         })
     }
@@ -171,11 +175,10 @@ impl TaskView {
         };
 
         let relayed = A2A.fields_in(first.extra.as_ref()).object("message");
-        let mut said = relayed.objects("parts");
-        said.extend(
-            said.is_empty()
-                .then(|| object! { "text": prompts(open, parts) }),
-        );
+        let mut message_parts = relayed.objects("parts");
+        if message_parts.is_empty() {
+            message_parts.push(object! { "text": prompts(open, parts) });
+        }
 
         let questions: Vec<Question> = open
             .iter()
@@ -184,30 +187,37 @@ impl TaskView {
                 ..question.clone()
             })
             .collect();
-        said.push(object! { "data": object! { "questions": questions } });
-        object! { "state": State::of_question(first).as_str(), "message": self.said(parts.last().map_or(0, seq_of), &said, &relayed) }
+        message_parts.push(object! { "data": object! { "questions": questions } });
+        object! { "state": State::of_question(first).as_str(), "message": self.said(parts.last().map_or(0, seq_of), &message_parts, &relayed) }
     }
 
     pub(super) fn ended(&self, parts: &[Part], ending: &Ending) -> Object {
-        let last_words: Vec<&Part> = parts
+        let final_message_parts: Vec<&Part> = parts
             .iter()
             .filter(|part| A2A.extra(part).text(STATUS) == State::Completed.as_str())
             .collect();
 
-        // A relayed server's last message is a `raw` part if it only repeats an artifact.
-        let repeated = parts
+        // If a relayed server's final message only repeated an artifact, it was stored as a `raw`
+        // part.
+        let repeated_message = parts
             .last()
             .and_then(|last| A2A.event(last))
             .unwrap_or_default()
             .object("message");
 
-        let said = match ending.status {
+        let message_parts = match ending.status {
             TaskStatus::Failed => vec![object! { "text": failure(ending).1 }],
-            _ if last_words.is_empty() => repeated.objects("parts"),
-            _ => last_words.iter().copied().filter_map(write_part).collect(),
+            _ if final_message_parts.is_empty() => repeated_message.objects("parts"),
+            _ => final_message_parts
+                .iter()
+                .copied()
+                .filter_map(write_part)
+                .collect(),
         };
-        let relayed = last_words.first().map_or(repeated, |part| A2A.extra(part));
-        object! { "state": State::of_ending(ending).as_str(), "message": self.said(parts.last().map_or(0, seq_of) + 1, &said, &relayed) }
+        let relayed = final_message_parts
+            .first()
+            .map_or(repeated_message, |part| A2A.extra(part));
+        object! { "state": State::of_ending(ending).as_str(), "message": self.said(parts.last().map_or(0, seq_of) + 1, &message_parts, &relayed) }
     }
 
     pub(super) fn with_status(&self, parts: &[Part], status: Object) -> Object {
@@ -244,6 +254,7 @@ impl TaskView {
         }
     }
 
+    /// Returns the A2A task object with this output.
     #[must_use]
     pub fn show(&self, output: &Output) -> Object {
         let parts = output.parts();

@@ -1,4 +1,5 @@
-//! The `content` of a user's message: a string, or a list of texts and media.
+//! Converts the `content` of an AG-UI user message to and from parts. The content is a string, or a
+//! list of text and media items.
 
 use super::AG_UI;
 use crate::base::error_code::Refusal;
@@ -7,6 +8,7 @@ use crate::doors::history::{base64_in, file_part, text_or_data};
 use crate::doors::object::{Object, object};
 use crate::streams::part::{Part, PartKind};
 
+/// The types of media items. The first three are also the prefixes of their media types.
 const MEDIA: &[&str] = &["image", "audio", "video", "document", "binary"];
 
 pub(super) fn read(message: &Object) -> Result<Vec<Part>, Refusal> {
@@ -26,7 +28,7 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
     }
 
     let source = match kind.as_str() {
-        // The form before 1.0.
+        // AG-UI used `binary` items before version 1.0.
         "binary" if item.has("data") => item
             .clone()
             .with("type", "data")
@@ -44,14 +46,12 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
         _ => return Ok(AG_UI.raw(item)),
     };
     let media_type = source.string("mimeType").unwrap_or_else(|| {
-        format!(
-            "{}/*",
-            if MEDIA[..3].contains(&&*kind) {
-                &kind
-            } else {
-                "*"
-            }
-        )
+        let top_level_type = if MEDIA[..3].contains(&&*kind) {
+            kind.as_str()
+        } else {
+            "*"
+        };
+        format!("{top_level_type}/*")
     });
 
     let extra = if kind == "binary" {
@@ -69,11 +69,13 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
 }
 
 pub(super) fn write(parts: &[Part]) -> Json {
-    if parts.iter().all(|part| {
+    let is_plain_text = |part: &Part| {
         matches!(part.kind, PartKind::Text | PartKind::Data) && AG_UI.extra(part).is_empty()
-    }) {
+    };
+    if parts.iter().all(is_plain_text) {
         return Json::of(&text(parts));
     }
+
     Json::of(&parts.iter().filter_map(write_item).collect::<Vec<_>>())
 }
 
@@ -85,7 +87,8 @@ pub(super) fn text(parts: &[Part]) -> String {
         .join("\n")
 }
 
-/// Only text and media, since a user may have written any `raw` part and any `extra`.
+/// Formats a part as a content item. Only text and media items are allowed, because a user can put
+/// anything into a `raw` part or an `extra` field.
 fn write_item(part: &Part) -> Option<Object> {
     let item = match part.kind {
         PartKind::Raw => AG_UI.event(part)?,
@@ -105,11 +108,11 @@ fn write_item(part: &Part) -> Option<Object> {
                 .iter()
                 .find(|kind| media_type.starts_with(**kind))
                 .unwrap_or(&"document");
-            let named = part.string("name").map(|name| object! { "filename": name });
+            let metadata = part.string("name").map(|name| object! { "filename": name });
             AG_UI
                 .extra(part)
                 .with("source", &source)
-                .or(object! { "type": kind, "metadata": named })
+                .or(object! { "type": kind, "metadata": metadata })
         }
         _ => {
             return Some(
@@ -117,5 +120,6 @@ fn write_item(part: &Part) -> Option<Object> {
             );
         }
     };
+
     Some(item).filter(|item| MEDIA.contains(&&*item.kind()))
 }

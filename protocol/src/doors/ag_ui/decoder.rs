@@ -1,4 +1,5 @@
-//! Posts a turn as a run, and reads the run's events as parts.
+//! Lets `muster connect` forward a task to an AG-UI server. It builds the request for one run, and
+//! converts the run's events into parts.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,10 +16,10 @@ use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome, tool_que
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
 
-/// The fields that are dropped from every event. They would keep deltas from being joined, and some
-/// servers put a whole model response into each `rawEvent`.
+/// The fields that are dropped from every event. They would prevent deltas from being merged, and
+/// some servers put an entire model response into each `rawEvent`.
 const OF_TRANSPORT: &[&str] = &["timestamp", "rawEvent"];
-/// The fields of an event that a part holds itself, and that therefore stay out of its `extra`.
+/// The event fields that have an equivalent in a part, and are therefore not copied to its `extra`.
 const OF_PARTS: &[&str] = &[
     "type",
     "delta",
@@ -29,8 +30,8 @@ const OF_PARTS: &[&str] = &[
 ];
 
 #[must_use]
-pub fn exchange(claimed: &Claimed) -> Exchange {
-    let mut history = claimed.messages();
+pub fn exchange(relayed: &Claimed) -> Exchange {
+    let mut history = relayed.messages();
     for call in history
         .iter_mut()
         .flat_map(|message| &mut message.parts)
@@ -40,8 +41,10 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     }
 
     let messages = for_model(&history);
-    let turns = claimed.earlier.iter().chain([&claimed.turn]);
-    let changes = if claimed.forbids("state") {
+    let turns = relayed.earlier.iter().chain([&relayed.turn]);
+
+    // If the end user may not set the state, the state that the page sent is ignored.
+    let state_events = if relayed.forbids("state") {
         state::from_last_snapshot(
             turns
                 .flat_map(|turn| state::events(None, &turn.parts))
@@ -52,22 +55,22 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     };
 
     let options =
-        langgraph::with_answer(claimed.options(AG_UI, REQUEST_FIELDS), &claimed.turn.parts);
+        langgraph::with_answer(relayed.options(AG_UI, REQUEST_FIELDS), &relayed.turn.parts);
     let run_id = uuid::Builder::from_random_bytes(id_of(&[
-        claimed.turn.id.as_bytes(),
-        &claimed.attempt.to_be_bytes(),
+        relayed.turn.id.as_bytes(),
+        &relayed.attempt.to_be_bytes(),
     ]));
 
     let body = object! {
-        "threadId": claimed.thread,
+        "threadId": relayed.thread,
         "runId": run_id.into_uuid().to_string(),
         "messages": messages,
-        "state": state::apply(&changes),
-        "resume": Some(resume(&claimed.turn.parts)).filter(|entries| !entries.is_empty()),
+        "state": state::apply(&state_events),
+        "resume": Some(resume(&relayed.turn.parts)).filter(|entries| !entries.is_empty()),
     };
 
-    let usual = object! { "tools": [(); 0], "context": [(); 0], "forwardedProps": Object::default(), "protocolVersion": "1.0" };
-    let open_calls = open_calls(&claimed.turn.parts);
+    let defaults = object! { "tools": [(); 0], "context": [(); 0], "forwardedProps": Object::default(), "protocolVersion": "1.0" };
+    let open_calls = open_calls(&relayed.turn.parts);
     let decoder = RunDecoder {
         client_tools: options
             .objects("tools")
@@ -80,13 +83,16 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
             .collect(),
         earlier_calls: open_calls.clone(),
         open_calls,
-        is_of_end_user: claimed.is_of_end_user,
+        is_of_end_user: relayed.is_of_end_user,
         ..RunDecoder::default()
     };
-    (body.or(options).or(usual), Box::new(decoder))
+    (body.or(options).or(defaults), Box::new(decoder))
 }
 
-/// A server may know its messages by their ids, so only those are joined that no server has named.
+/// Converts the history into messages that a model accepts.
+///
+/// Consecutive assistant messages are merged only if Muster generated their ids, because a server
+/// may recognise its own messages by id.
 fn for_model(history: &[Message]) -> Vec<Object> {
     let mut messages = Messages::of(history).list();
     messages.retain(|message| message.text("role") != "activity");
@@ -103,26 +109,27 @@ fn for_model(history: &[Message]) -> Vec<Object> {
         is_before_user = role == "user" || is_before_user && role == "reasoning";
     }
 
-    let answers: HashSet<&str> = history.iter().map(Message::id).collect();
-    let is_unnamed = |message: &Object| {
+    let history_ids: HashSet<&str> = history.iter().map(Message::id).collect();
+    let has_generated_id = |message: &Object| {
         let id = message.text("id");
-        let is_ours = answers.contains(&*id)
+        let is_generated = history_ids.contains(&*id)
             || id
                 .rsplit_once('-')
-                .is_some_and(|(answer, _)| answers.contains(answer));
-        is_ours && message.text("role") == "assistant" && !message.has("subagentRunId")
+                .is_some_and(|(prefix, _)| history_ids.contains(prefix));
+        is_generated && message.text("role") == "assistant" && !message.has("subagentRunId")
     };
 
-    let neighbours = messages.chunk_by(|message, next| {
-        !message.has("toolCalls") && is_unnamed(message) && is_unnamed(next)
+    let groups = messages.chunk_by(|message, next| {
+        !message.has("toolCalls") && has_generated_id(message) && has_generated_id(next)
     });
     alternating(
-        neighbours.map(joined),
+        groups.map(joined),
         |role, text, id| object! { "id": id, "role": role, "content": text },
     )
 }
 
-/// The answers to the last interrupts, unless a run has finished a step since those answers.
+/// Builds the `resume` entries from the answers at the end of the output. If a run has written more
+/// output since those answers, there are no entries.
 fn resume(parts: &[Part]) -> Vec<Object> {
     let questions: Vec<Question> = parts
         .iter()
@@ -132,11 +139,11 @@ fn resume(parts: &[Part]) -> Vec<Object> {
         })
         .collect();
 
-    let since = parts
+    let answers_start = parts
         .iter()
         .rposition(|part| part.kind != PartKind::Answer)
-        .map_or(0, |place| place + 1);
-    let entry = |answer: &Part| {
+        .map_or(0, |index| index + 1);
+    let resume_entry = |answer: &Part| {
         let question = questions
             .iter()
             .find(|question| answer.string("question").as_ref() == Some(&question.id))?;
@@ -145,11 +152,13 @@ fn resume(parts: &[Part]) -> Vec<Object> {
             .string("id")
             .unwrap_or_else(|| question.id.clone());
 
-        let sent = AG_UI.extra(answer).only(&["status", "payload", "metadata"]);
+        let original_entry = AG_UI.extra(answer).only(&["status", "payload", "metadata"]);
         let is_approval = question.kind == QuestionKind::Approval;
-        let entry = match answer.get("value") {
-            _ if sent.has("status") && (!is_approval || approves(&sent) == answer.is("value")) => {
-                sent
+        let resume_entry = match answer.get("value") {
+            _ if original_entry.has("status")
+                && (!is_approval || approves(&original_entry) == answer.is("value")) =>
+            {
+                original_entry
             }
             None => object! { "status": "cancelled" },
             Some(value)
@@ -159,17 +168,20 @@ fn resume(parts: &[Part]) -> Vec<Object> {
             }
             Some(value) => object! { "status": "resolved", "payload": value },
         };
-        Some(entry.with("interruptId", &id))
+        Some(resume_entry.with("interruptId", &id))
     };
-    parts[since..].iter().filter_map(entry).collect()
+    parts[answers_start..]
+        .iter()
+        .filter_map(resume_entry)
+        .collect()
 }
 
-/// A text, reasoning or call that has started and not ended.
+/// A text, reasoning or tool call that has started but not ended.
 struct Open {
     id: String,
-    /// The part to which each delta is added.
+    /// The template for the parts that carry this item's deltas.
     part: Part,
-    /// Whether the deltas come as `…_CHUNK` events, which have no end of their own.
+    /// Whether the deltas arrive as `…_CHUNK` events, which have no matching end event.
     is_chunked: bool,
     has_text: bool,
 }
@@ -177,14 +189,16 @@ struct Open {
 #[derive(Default)]
 struct RunDecoder {
     open: Vec<Open>,
-    /// The calls without a result.
+    /// The ids of the tool calls that have no result yet.
     open_calls: Vec<String>,
-    /// The calls that were open before this run. Some servers repeat their events.
+    /// The ids of the calls that were already open before this run. Some servers repeat their
+    /// events.
     earlier_calls: Vec<String>,
-    /// The tool of each call in this run.
+    /// The tool name of each call in this run, by call id.
     tools: HashMap<String, String>,
-    /// The arguments so far of each call in this run.
+    /// The arguments received so far for each call in this run, by call id.
     arguments: HashMap<String, String>,
+    /// The names of the tools that the client runs.
     client_tools: HashSet<String>,
     is_of_end_user: bool,
     seen_message_ids: HashSet<String>,
@@ -194,7 +208,7 @@ struct RunDecoder {
 }
 
 impl RunDecoder {
-    /// A new message begins a step once all calls have their results.
+    /// Starts a new step if a message begins after all tool calls have received their results.
     fn before_message(&mut self, parts: &mut Vec<Part>) {
         if self.open_calls.is_empty()
             && self.open.is_empty()
@@ -204,6 +218,7 @@ impl RunDecoder {
         }
     }
 
+    /// Starts a text, reasoning or tool call, and returns its index in `open_items`.
     fn start(
         &mut self,
         kind: PartKind,
@@ -220,7 +235,7 @@ impl RunDecoder {
         if kind == PartKind::ToolCall {
             let name: String = event.required("toolCallName")?;
             first = first.with("name", &name);
-            // Without a `parentMessageId` the client makes a message with the call's id.
+            // Without a `parentMessageId`, an AG-UI client creates a message with the call's id.
             extra = extra.or(object! { "parentMessageId": id });
             self.tools.insert(id.clone(), name);
             self.open_calls.push(id.clone());
@@ -244,12 +259,12 @@ impl RunDecoder {
         event: &Object,
         parts: &mut Vec<Part>,
     ) -> Result<(), Refusal> {
-        let field = if kind == PartKind::ToolCall {
+        let id_field = if kind == PartKind::ToolCall {
             "toolCallId"
         } else {
             "messageId"
         };
-        let id: Option<String> = event.optional(field)?;
+        let id: Option<String> = event.optional(id_field)?;
         if kind == PartKind::ToolCall
             && id
                 .as_ref()
@@ -258,18 +273,18 @@ impl RunDecoder {
             return Ok(());
         }
 
-        let is_meant = |open: &Open| {
+        let is_event_target = |open: &Open| {
             open.part.kind == kind && id.as_ref().map_or(open.is_chunked, |id| *id == open.id)
         };
-        let place = match (self.open.iter().rposition(is_meant), stage) {
-            (Some(place), _) => place,
+        let index = match (self.open.iter().rposition(is_event_target), stage) {
+            (Some(index), _) => index,
             (None, "START" | "CHUNK") => {
                 self.end_chunked(event, kind == PartKind::ToolCall, parts);
-                self.start(kind, event.required(field)?, event, parts)?
+                self.start(kind, event.required(id_field)?, event, parts)?
             }
             (None, _) => {
                 return Err(invalid(
-                    field,
+                    id_field,
                     "must refer to a message or tool call that has already started",
                 ));
             }
@@ -283,9 +298,9 @@ impl RunDecoder {
         let metadata = event.only(&["metadata"]);
         if stage == "END" {
             parts
-                .push(AG_UI.with_extra(self.open.remove(place).part.with("done", &true), metadata));
+                .push(AG_UI.with_extra(self.open.remove(index).part.with("done", &true), metadata));
         } else if let Some(delta) = delta.filter(|delta| !delta.is_empty()) {
-            let open = &mut self.open[place];
+            let open = &mut self.open[index];
             if kind == PartKind::ToolCall {
                 self.arguments
                     .entry(open.id.clone())
@@ -293,9 +308,10 @@ impl RunDecoder {
                     .push_str(&delta);
             }
 
-            // After a snapshot, a text goes on in a new part.
-            let id = (kind != PartKind::ToolCall && !std::mem::replace(&mut open.has_text, true))
-                .then_some(&open.id);
+            // A snapshot ends the current part, so the first delta after it repeats the message id.
+            let starts_part =
+                kind != PartKind::ToolCall && !std::mem::replace(&mut open.has_text, true);
+            let id = starts_part.then_some(&open.id);
             self.has_text |= kind == PartKind::Text;
             parts.push(AG_UI.with_extra(
                 open.part.clone().with_text(delta),
@@ -306,8 +322,8 @@ impl RunDecoder {
         Ok(())
     }
 
-    /// Ends what the chunks of this event's agent have written. The chunks of parallel calls may
-    /// alternate.
+    /// Ends the items that this event's agent has written with `…_CHUNK` events. `keeps_calls`
+    /// leaves tool calls open, because the chunks of parallel calls can be interleaved.
     fn end_chunked(&mut self, event: &Object, keeps_calls: bool, parts: &mut Vec<Part>) {
         let has_ended = |open: &mut Open| {
             open.is_chunked
@@ -322,15 +338,15 @@ impl RunDecoder {
     }
 
     fn result(&mut self, message: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
-        let call: String = message.required("toolCallId")?;
+        let call_id: String = message.required("toolCallId")?;
         self.end_chunked(message, false, parts);
-        self.open_calls.retain(|open| *open != call);
-        self.earlier_calls.retain(|earlier| *earlier != call);
+        self.open_calls.retain(|open| *open != call_id);
+        self.earlier_calls.retain(|earlier| *earlier != call_id);
         self.has_results = true;
         self.has_text = false;
 
         let result = Part::new(PartKind::ToolResult)
-            .with("call", &call)
+            .with("call", &call_id)
             .with("output", &message.json("content"));
         parts.push(AG_UI.with_extra(
             result.with_some("parent", message.string("subagentRunId")),
@@ -339,28 +355,29 @@ impl RunDecoder {
         Ok(())
     }
 
-    /// Some servers put results, or their whole answer, only into a snapshot. Other doors need that
-    /// content as parts.
+    /// Decodes a `MESSAGES_SNAPSHOT`. Some servers send tool results, or their whole answer, only
+    /// in a snapshot. That content is extracted into parts, so that clients of other protocols see
+    /// it.
     fn snapshot(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
         for open in self
             .open
             .iter_mut()
             .filter(|open| open.part.kind != PartKind::ToolCall)
         {
-            parts.extend(
-                std::mem::take(&mut open.has_text).then(|| open.part.clone().with("done", &true)),
-            );
+            if std::mem::take(&mut open.has_text) {
+                parts.push(open.part.clone().with("done", &true));
+            }
         }
 
         let messages = event.list("messages")?;
-        let since = messages
+        let answer_start = messages
             .iter()
             .rposition(|message| message.text("role") == "user")
-            .map_or(0, |place| place + 1);
+            .map_or(0, |index| index + 1);
 
-        // A text that was streamed may have another id in the snapshot.
+        // A text that was already streamed may have a different id in the snapshot.
         let has_streamed = self.has_text;
-        for message in &messages[since..] {
+        for message in &messages[answer_start..] {
             let is_new = self.seen_message_ids.insert(message.text("id").into());
             let has_streamed_call = message
                 .objects("toolCalls")
@@ -376,32 +393,32 @@ impl RunDecoder {
                     self.result(message, parts)?
                 }
                 "assistant" if is_new && !has_streamed && !has_streamed_call => {
-                    let said = read_message(message)?.parts;
+                    let message_parts = read_message(message)?.parts;
                     self.before_message(parts);
-                    self.open_calls.extend(open_calls(&said));
-                    parts.extend(said);
+                    self.open_calls.extend(open_calls(&message_parts));
+                    parts.extend(message_parts);
                 }
                 _ => {}
             }
         }
 
-        // An end user reads every part, and a server repeats the backend's instructions in its
-        // snapshot.
-        let is_shown = |message: &&Object| {
+        // A server repeats the backend's instructions in its snapshot. They are removed for an end
+        // user, who can read every part.
+        let is_visible = |message: &&Object| {
             !self.is_of_end_user || !INSTRUCTIONS.contains(&&*message.text("role"))
         };
-        let shown: Vec<Object> = messages.iter().filter(is_shown).cloned().collect();
-        parts.push(AG_UI.raw(&event.clone().with("messages", &shown)));
+        let visible_messages: Vec<Object> = messages.iter().filter(is_visible).cloned().collect();
+        parts.push(AG_UI.raw(&event.clone().with("messages", &visible_messages)));
         Ok(())
     }
 
     fn finish(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Outcome, Refusal> {
-        let mut unanswered = self
+        let mut open_arguments = self
             .open_calls
             .iter()
             .filter_map(|call| self.arguments.get(call));
         let outcome = event.object("outcome");
-        if outcome.kind() != "cancelled" && !unanswered.all(|arguments| are_whole(arguments)) {
+        if outcome.kind() != "cancelled" && !open_arguments.all(|arguments| are_whole(arguments)) {
             parts.extend(usage_of_failed(event));
             return Ok(Outcome::Failed(Failure::cut_call()));
         }
@@ -411,10 +428,12 @@ impl RunDecoder {
                 .drain(..)
                 .map(|open| open.part.with("done", &true)),
         );
-        let rest = event
+        let other_fields = event
             .without(&["type", "threadId", "runId", "outcome"])
             .unless_empty();
-        parts.extend(rest.map(|rest| AG_UI.raw(&rest.with("type", "RUN_FINISHED"))));
+        parts.extend(
+            other_fields.map(|other_fields| AG_UI.raw(&other_fields.with("type", "RUN_FINISHED"))),
+        );
         if outcome.kind() == "cancelled" {
             return Ok(Outcome::Failed(Failure::lasting(
                 "server_error",
@@ -423,31 +442,31 @@ impl RunDecoder {
         }
 
         let interrupts = outcome.list("interrupts")?;
-        if let Some(question) = self
-            .langgraph_question
-            .take()
-            .filter(|_| interrupts.is_empty())
+        if let Some(question) = self.langgraph_question.take()
+            && interrupts.is_empty()
         {
             return Ok(Outcome::Asking(vec![question]));
         }
 
-        let named: Vec<String> = outcome
+        let pending_call_ids: Vec<String> = outcome
             .json("pendingToolCallIds")
             .parse()
             .unwrap_or_default();
-        let is_for_client = |call: &&String| match (named.is_empty(), interrupts.is_empty()) {
-            (false, _) => named.contains(call),
-            (true, true) => !self.earlier_calls.contains(call),
-            // The other calls wait for the interrupts.
-            (true, false) => {
-                self.tools
-                    .get(*call)
-                    .is_some_and(|tool| self.client_tools.contains(tool))
-                    && interrupts
-                        .iter()
-                        .all(|interrupt| interrupt.text("toolCallId") != **call)
-            }
-        };
+        let is_for_client =
+            |call: &&String| match (pending_call_ids.is_empty(), interrupts.is_empty()) {
+                (false, _) => pending_call_ids.contains(call),
+                (true, true) => !self.earlier_calls.contains(call),
+                // Other open calls belong to the server, which runs them after the interrupts are
+                // answered.
+                (true, false) => {
+                    self.tools
+                        .get(*call)
+                        .is_some_and(|tool| self.client_tools.contains(tool))
+                        && interrupts
+                            .iter()
+                            .all(|interrupt| interrupt.text("toolCallId") != **call)
+                }
+            };
 
         let mut questions: Vec<Question> =
             interrupts.iter().map(question).collect::<Result<_, _>>()?;
@@ -466,7 +485,7 @@ impl RunDecoder {
     }
 }
 
-/// A provider also bills a run that fails.
+/// Returns the usage of a failed run as a part, because providers also bill for runs that fail.
 fn usage_of_failed(event: &Object) -> Option<Part> {
     event
         .has("usage")
@@ -513,6 +532,7 @@ impl Decoder for RunDecoder {
         let event = &event.filter(|name| {
             !OF_TRANSPORT.contains(&name) && (event.has(name) || name == "snapshot")
         });
+
         match kind.rsplit_once('_').unwrap_or((&kind, "")) {
             ("RUN", "STARTED") => {}
             ("RUN", "FINISHED") => return self.finish(event, parts).map(Some),
@@ -534,7 +554,7 @@ impl Decoder for RunDecoder {
             ("REASONING_MESSAGE", stage) => {
                 self.streamed(PartKind::Reasoning, stage, event, parts)?
             }
-            // The reasoning of servers from before 1.0, which has no ids.
+            // Servers before version 1.0 send reasoning as `THINKING` events, which have no ids.
             ("THINKING", _) => self.before_message(parts),
             ("THINKING_TEXT_MESSAGE", _) => parts.extend(
                 event

@@ -1,4 +1,7 @@
-//! One run: its start, a snapshot if the client needs one, the task's events, and its end.
+//! Streams a task to an AG-UI client as one run.
+//!
+//! A run consists of a start event, a snapshot of the messages if the client needs one, the task's
+//! events and an end event.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -19,67 +22,70 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
 use crate::tasks::record::{Ending, TaskStatus};
 
-/// Whether a client that answers has all output so far, and no result that the task lacks.
+/// Returns whether a client that is answering a question can continue without a snapshot. The
+/// client must have all output so far, and no tool result that the task lacks.
 #[must_use]
-pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
+pub fn is_up_to_date(run: &Run, task_id: TaskId, parts: &[Part]) -> bool {
     let open = open_questions(parts);
     let since_wait = parts.iter().skip_while(|part| {
         open.first()
             .is_none_or(|first| !asked_in(part).contains(first))
     });
-    let has_more = since_wait
+    let has_output_after_wait = since_wait
         .into_iter()
         .any(|part| !matches!(part.kind, PartKind::Wait | PartKind::Step));
+
     let mut messages = Messages::default();
-    let mut writer = Writer::new(&task.to_string(), run.earlier_calls().collect());
+    let mut writer = Writer::new(&task_id.to_string(), run.earlier_calls().collect());
     messages.apply_all(&writer.all(parts));
 
     let list = messages.list();
     let last = list
         .iter()
         .rfind(|message| message.text("role") == "assistant");
-    let has_last = last.is_none_or(|last| {
+    let has_last_message = last.is_none_or(|last| {
         run.answer_messages()
             .any(|message| message.get("id") == last.get("id"))
     });
 
-    // CopilotKit adds a person's decision as the result of the call that it is about, which would
-    // hide the tool's.
-    let approved = open
+    // CopilotKit stores a person's approval decision as the result of the tool call. That would
+    // hide the tool's real result.
+    let calls_to_approve = open
         .iter()
         .filter(|question| question.kind == QuestionKind::Approval)
         .filter_map(own_call);
-    let approved: HashSet<String> = approved
+    let calls_to_approve: HashSet<String> = calls_to_approve
         .map(|call| writer.open_call_id(call).unwrap_or_else(|| call.to_owned()))
         .collect();
     let has_decision = run
         .tool_results()
-        .any(|result| approved.contains(&*result.text("toolCallId")));
-    has_last && !has_more && !has_decision
+        .any(|result| calls_to_approve.contains(&*result.text("toolCallId")));
+    has_last_message && !has_output_after_wait && !has_decision
 }
 
 pub struct RunEncoder {
-    /// `threadId` and `runId`.
+    /// The `threadId` and `runId` fields.
     ids: Object,
-    /// Whether the client may already have some of the output. Such a client gets a snapshot:
-    /// events would double its text.
+    /// Whether the client may already have some of the output. Such a client gets a snapshot,
+    /// because events would duplicate its text.
     joins: bool,
     respondent: Respondent,
     task: String,
     options: Option<Json>,
-    /// All that precedes the task's output.
+    /// The messages that precede the task's output.
     history: Vec<Message>,
+    /// The events that rebuild the shared state of the earlier turns.
     earlier_state: Vec<Object>,
-    /// The ids of the results that the client has given.
+    /// The message ids of the tool results that the client itself has sent.
     given: HashSet<String>,
     /// The ids of discarded reasoning that the client may still show.
     reasoning: BTreeSet<String>,
-    /// The ids of the answer's messages that the client has sent.
+    /// The ids of the messages of the current answer that the client included in its request.
     known: HashSet<String>,
-    /// Whether the client has asked for all of the newest message as events. It may act on a call
-    /// each time that it gets one.
+    /// Whether the client has requested that the newest message be replayed with its tool calls.
+    /// This is optional, because a client may run a call each time that it receives it.
     pub replays: bool,
-    /// From a restart to the next attempt's first message.
+    /// Set from a restart until the next attempt's first message.
     retraction: Option<Box<Retraction>>,
     writer: Writer,
     spans: Spans,
@@ -94,9 +100,16 @@ enum Occasion {
     TakesBack { has_activity: bool },
 }
 
+/// The output that a task wrote before a snapshot or before the client connected.
+struct PastOutput {
+    events: Vec<Object>,
+    /// The start events of the texts, calls and other spans that are still open.
+    open_starts: Vec<Object>,
+}
+
 impl RunEncoder {
     #[must_use]
-    pub fn new(run: &Run, task: TaskId, joins: bool, respondent: Respondent) -> Self {
+    pub fn new(run: &Run, task_id: TaskId, needs_snapshot: bool, respondent: Respondent) -> Self {
         let ids_of = |role: &'static str| {
             run.answer_messages()
                 .filter(move |message| message.text("role") == role)
@@ -104,9 +117,9 @@ impl RunEncoder {
         };
         Self {
             ids: object! { "threadId": run.thread, "runId": run.id },
-            joins,
+            joins: needs_snapshot,
             respondent,
-            task: task.to_string(),
+            task: task_id.to_string(),
             options: None,
             history: Vec::new(),
             earlier_state: Vec::new(),
@@ -118,14 +131,13 @@ impl RunEncoder {
                 .collect(),
             replays: false,
             retraction: None,
-            writer: Writer::new(&task.to_string(), run.earlier_calls().collect()),
+            writer: Writer::new(&task_id.to_string(), run.earlier_calls().collect()),
             spans: Spans::default(),
         }
     }
 
-    /// Counts the output so far as sent. Returns the events of that output, and the starts of what
-    /// is still open.
-    fn take_over(&mut self, parts: &[Part]) -> (Vec<Object>, Vec<Object>) {
+    /// Marks the output so far as sent, and converts it into events.
+    fn take_over(&mut self, parts: &[Part]) -> PastOutput {
         self.writer = Writer::new(&self.task, std::mem::take(&mut self.writer.earlier_calls));
         let mut spans = Spans::default();
         let past: Vec<Object> = self
@@ -141,40 +153,54 @@ impl RunEncoder {
         let mut starts = Vec::new();
 
         for start in spans.into_starts() {
-            // The first arguments after a start replace those that the client has.
-            let whole = arguments.get(&start.string("toolCallId")).copied().cloned();
-            starts.extend(self.spans.admit(start).into_iter().chain(whole));
+            // The first arguments after a start event replace the client's copy, so they must be
+            // complete.
+            let complete_arguments = arguments.get(&start.string("toolCallId")).copied().cloned();
+            starts.extend(
+                self.spans
+                    .admit(start)
+                    .into_iter()
+                    .chain(complete_arguments),
+            );
         }
-        (past, starts)
+
+        PastOutput {
+            events: past,
+            open_starts: starts,
+        }
     }
 
-    /// Returns the messages that the client then has.
-    fn snapshot(
-        &mut self,
-        parts: &[Part],
-        occasion: Occasion,
-        events: &mut Vec<Object>,
-    ) -> Messages {
-        let (past, mut starts) = self.take_over(parts);
-        // The history is read again for the next snapshot, so an open stream need not hold it.
+    /// Writes a snapshot of the messages and the shared state. Returns the messages that the client
+    /// then has.
+    fn snapshot(&mut self, parts: &[Part], reason: Occasion, events: &mut Vec<Object>) -> Messages {
+        let PastOutput {
+            events: past,
+            open_starts: mut starts,
+        } = self.take_over(parts);
+
+        // The history is loaded again for the next snapshot, so a long-lived stream does not keep
+        // it in memory.
         let mut messages = Messages::of(&std::mem::take(&mut self.history));
         messages.apply_all(&past);
         let mut list = messages.list();
-        match occasion {
+
+        match reason {
             Occasion::JoinsRunningTask => {
                 starts = replay_newest(&mut list, starts, &self.known, self.replays)
             }
             Occasion::JoinsWaitingTask if self.replays => {
                 starts = replay_newest(&mut list, starts, &self.known, true)
             }
-            // Nothing follows these starts, and assistant-ui would empty the message of one.
+            // No content would follow these start events, and assistant-ui empties a message when
+            // it starts again.
             Occasion::JoinsEndedTask if self.replays => {
-                (starts, self.spans) = (Vec::new(), Spans::default())
+                starts = Vec::new();
+                self.spans = Spans::default();
             }
             _ => {}
         }
 
-        // A snapshot without any reasoning leaves the client's in place.
+        // A snapshot without any reasoning would leave the client's discarded reasoning in place.
         if list
             .iter()
             .all(|message| message.text("role") != "reasoning")
@@ -186,28 +212,31 @@ impl RunEncoder {
             );
         }
 
-        let drops_activity = occasion == Occasion::TakesBack { has_activity: true };
-        let owns_activity = object! { "@ag-ui/client": Object::default().with_nullable("authoritativeActivityTypes", None) };
-        events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": drops_activity.then_some(owns_activity) });
-        let mut changes = std::mem::take(&mut self.earlier_state);
-        changes.extend(state::events(self.options.take().as_ref(), parts));
+        let drops_activity = reason == Occasion::TakesBack { has_activity: true };
+        let activity_metadata = object! { "@ag-ui/client": Object::default().with_nullable("authoritativeActivityTypes", None) };
+        events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": drops_activity.then_some(activity_metadata) });
+
+        let mut state_events = std::mem::take(&mut self.earlier_state);
+        state_events.extend(state::events(self.options.take().as_ref(), parts));
         events.extend(
-            state::from_last_snapshot(changes)
+            state::from_last_snapshot(state_events)
                 .into_iter()
                 .chain(messages.patches())
                 .chain(starts),
         );
+
         self.given.clear();
         messages
     }
 
-    /// `is_lost`: the discarded parts were the newest, so a client may take them for the message
-    /// that is being written.
+    /// Removes discarded parts from the client by sending a snapshot. `is_restart` means that the
+    /// discarded parts were the newest output, so the client may still treat them as the message in
+    /// progress.
     fn take_back(
         &mut self,
         kept: &[Part],
         discarded: &[Part],
-        is_lost: bool,
+        is_restart: bool,
         events: &mut Vec<Object>,
     ) {
         let reasoning = discarded
@@ -215,6 +244,7 @@ impl RunEncoder {
             .filter(|part| part.kind == PartKind::Reasoning);
         self.reasoning
             .extend(reasoning.map(|part| self.writer.message_id(part)));
+
         let has_activity = discarded
             .iter()
             .filter_map(|part| AG_UI.event(part))
@@ -222,25 +252,26 @@ impl RunEncoder {
         events.extend(self.spans.close_for_restart());
         let messages = self.snapshot(kept, Occasion::TakesBack { has_activity }, events);
 
-        let mut ids = self
+        let mut discarded_ids = self
             .retraction
             .take()
             .map(|earlier| earlier.discarded)
             .unwrap_or_default();
-        let lost = discarded
+        let unfinished = discarded
             .iter()
-            .filter(|part| is_lost && matches!(part.kind, PartKind::Text | PartKind::ToolCall));
-        ids.extend(lost.map(|part| {
+            .filter(|part| is_restart && matches!(part.kind, PartKind::Text | PartKind::ToolCall));
+        discarded_ids.extend(unfinished.map(|part| {
             AG_UI
                 .extra(part)
                 .string("parentMessageId")
                 .unwrap_or_else(|| self.writer.message_id(part))
         }));
+
         let unused_id = format!("{}-{}-lost", self.task, discarded.last().map_or(0, seq_of));
-        self.retraction = (!ids.is_empty()).then(|| {
+        self.retraction = (!discarded_ids.is_empty()).then(|| {
             Box::new(Retraction {
                 messages,
-                discarded: ids,
+                discarded: discarded_ids,
                 unused_id,
             })
         });
@@ -268,13 +299,14 @@ impl RunEncoder {
             .with("id", &question.id)
     }
 
-    /// `RUN_FINISHED`, with the fields that a relayed server has put into its own, such as `usage`.
+    /// Builds the `RUN_FINISHED` event. If the task was relayed to an AG-UI server, the event
+    /// includes the fields of that server's event, such as `usage`.
     fn finished(&self, parts: &[Part]) -> Object {
-        let of_run = parts
+        let current_run_parts = parts
             .iter()
             .rev()
             .take_while(|part| part.kind != PartKind::Answer);
-        let relayed = of_run
+        let relayed = current_run_parts
             .filter_map(|part| AG_UI.event(part))
             .find(|event| event.kind() == "RUN_FINISHED");
         self.ids
@@ -284,11 +316,11 @@ impl RunEncoder {
     }
 }
 
-/// A handler's return value is private once the handler has streamed text. A relayed AG-UI server's
-/// result is meant for the client.
+/// Returns whether the client may see the task's result. A handler's return value is private once
+/// the handler has streamed text, but the result of a relayed AG-UI server is meant for the client.
 fn shows_result(parts: &[Part], result: &Json) -> bool {
     let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
-    // Without streamed text, the fold has added a result that is a string as the text.
+    // If the handler streamed no text and returned a string, that string was added as the text.
     let text: String = parts
         .iter()
         .filter(|part| part.is_answer_text())
@@ -301,7 +333,7 @@ fn shows_result(parts: &[Part], result: &Json) -> bool {
             .any(|part| AG_UI.event(part).is_some_and(has_result))
 }
 
-/// A run on a thread without turns.
+/// Returns the events of a run on a thread that has no turns.
 #[must_use]
 pub fn empty_run(run: &Run) -> [Object; 2] {
     ["RUN_STARTED", "RUN_FINISHED"]
@@ -311,12 +343,12 @@ pub fn empty_run(run: &Run) -> [Object; 2] {
 impl Encoder for RunEncoder {
     const NEEDS_HISTORY: bool = true;
 
-    fn set_history(&mut self, earlier: Vec<Turn>, own: Turn) {
+    fn set_history(&mut self, earlier: Vec<Turn>, current: Turn) {
         self.earlier_state = state::events_of(earlier.iter());
-        self.options.clone_from(&own.options);
+        self.options.clone_from(&current.options);
         self.history = earlier
             .into_iter()
-            .chain([own])
+            .chain([current])
             .flat_map(Turn::into_messages)
             .collect();
 
@@ -327,13 +359,13 @@ impl Encoder for RunEncoder {
             .collect();
     }
 
-    fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
+    fn begin(&mut self, parts: &[Part], is_output_complete: bool, events: &mut Vec<Object>) {
         events.push(self.ids.clone().with("type", "RUN_STARTED"));
         if !self.joins {
-            events.extend(self.take_over(parts).1);
-        } else if is_all && open_questions(parts).is_empty() {
+            events.extend(self.take_over(parts).open_starts);
+        } else if is_output_complete && open_questions(parts).is_empty() {
             self.snapshot(parts, Occasion::JoinsEndedTask, events);
-        } else if is_all {
+        } else if is_output_complete {
             self.snapshot(parts, Occasion::JoinsWaitingTask, events);
         } else {
             self.snapshot(parts, Occasion::JoinsRunningTask, events);
@@ -345,10 +377,11 @@ impl Encoder for RunEncoder {
         self.writer.part(part, &mut written);
         if part.kind == PartKind::Answer {
             written.retain(|event| !self.given.contains(&*event.text("messageId")));
-            // A `tool` message may have an `error`, but the event of a result may not.
-            written
-                .iter_mut()
-                .for_each(|event| *event = event.without(&["error"]));
+
+            // A `tool` message may have an `error` field, but a `TOOL_CALL_RESULT` event may not.
+            for event in &mut written {
+                *event = event.without(&["error"]);
+            }
         }
 
         for event in written
@@ -382,23 +415,26 @@ impl Encoder for RunEncoder {
         });
         let expiries: HashMap<_, _> = expiries.collect();
         let mut interrupts = Vec::new();
-        let mut pending = Vec::new();
+        let mut pending_call_ids = Vec::new();
 
         for question in open
             .iter()
             .filter(|question| question.admits(self.respondent))
         {
             if let Some(event) = langgraph::event(question) {
-                // A snapshot has no custom events.
-                events.extend(self.joins.then_some(event));
+                // A snapshot contains no custom events, so this event has to be sent again.
+                if self.joins {
+                    events.push(event);
+                }
                 continue;
             }
 
-            match own_call(question)
-                .filter(|_| question.kind == QuestionKind::Tool)
-                .and_then(|call| self.writer.open_call_id(call))
-            {
-                Some(call) => pending.push(call),
+            let client_call_id = match own_call(question) {
+                Some(call) if question.kind == QuestionKind::Tool => self.writer.open_call_id(call),
+                _ => None,
+            };
+            match client_call_id {
+                Some(call) => pending_call_ids.push(call),
                 None => interrupts
                     .push(self.interrupt(question, expiries.get(&question.id).copied().flatten())),
             }
@@ -412,7 +448,7 @@ impl Encoder for RunEncoder {
         }
 
         let outcome = match interrupts.is_empty() {
-            true => object! { "type": "success", "pendingToolCallIds": pending },
+            true => object! { "type": "success", "pendingToolCallIds": pending_call_ids },
             false => object! { "type": "interrupt", "interrupts": interrupts },
         };
         self.close_all(true, events);

@@ -1,5 +1,5 @@
-//! LangGraph's own form of an interrupt: a `CUSTOM` event asks, and `forwardedProps.command.resume`
-//! answers.
+//! Supports LangGraph's non-standard interrupts in AG-UI. The server asks a question with a
+//! `CUSTOM` event, and the client answers in `forwardedProps.command.resume`.
 
 use super::AG_UI;
 use crate::base::json::Json;
@@ -10,7 +10,7 @@ use crate::tasks::record::questions::Question;
 
 const EVENT: &str = "on_interrupt";
 
-/// The question of a `CUSTOM` event that is LangGraph's interrupt.
+/// Returns the question in a `CUSTOM` event, if the event is a LangGraph interrupt.
 pub(super) fn question(event: &Object) -> Option<Question> {
     (event.text("name") == EVENT).then(|| Question {
         extra: AG_UI.wrap(event.only(&["type", "name", "value"])),
@@ -18,7 +18,7 @@ pub(super) fn question(event: &Object) -> Option<Question> {
     })
 }
 
-/// The `CUSTOM` event of a question that LangGraph has asked.
+/// Returns the original `CUSTOM` event, if the question came from a LangGraph interrupt.
 pub(super) fn event(question: &Question) -> Option<Object> {
     Some(AG_UI.fields_in(question.extra.as_ref()))
         .filter(|event| event.kind() == "CUSTOM" && event.text("name") == EVENT)
@@ -32,9 +32,10 @@ pub(super) fn answer_in(options: &Object) -> Option<Json> {
         .cloned()
 }
 
-/// Adds a turn's newest answer to the options, which lack an answer that came through another door.
+/// Adds the turn's newest answer to the options. The options lack the answer if it was sent through
+/// another protocol.
 pub(super) fn with_answer(options: Object, parts: &[Part]) -> Object {
-    let is_meant = |answer: &&Part| {
+    let answers_interrupt = |answer: &&Part| {
         let id = answer.string("question");
         parts
             .iter()
@@ -44,7 +45,7 @@ pub(super) fn with_answer(options: Object, parts: &[Part]) -> Object {
     let Some(answer) = parts
         .last()
         .filter(|part| part.kind == PartKind::Answer)
-        .filter(is_meant)
+        .filter(answers_interrupt)
     else {
         return options;
     };

@@ -1,5 +1,7 @@
-//! History as AG-UI's messages. An answer is built from its events, so joining gives a client the
-//! same messages as following.
+//! Builds a conversation's history as AG-UI messages.
+//!
+//! The assistant's messages are built by applying events in the same way as a client does. A client
+//! that joins late therefore gets the same messages as a client that has followed the stream.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,22 +16,31 @@ pub(super) const INSTRUCTIONS: [&str; 2] = ["system", "developer"];
 
 struct Entry {
     message: Object,
-    /// What events have added to the message's `content`.
+    /// The text that events have appended to the message's `content`.
     text: String,
     calls: Vec<Object>,
-    /// The places of the results that directly follow the message.
+    /// The indexes of the tool results that are listed directly after this message.
     results: Vec<usize>,
+    /// Whether this is a tool result that is listed after its call, instead of at its own index.
     is_result: bool,
-    /// The `ACTIVITY_DELTA`s since the message's last `ACTIVITY_SNAPSHOT`. The client applies them.
+    /// The `ACTIVITY_DELTA` events since the message's last `ACTIVITY_SNAPSHOT`. The client applies
+    /// them.
     patches: Vec<Object>,
 }
 
+#[derive(Clone, Copy)]
+struct CallLocation {
+    message_index: usize,
+    /// The index among the tool calls of that message.
+    call_index: usize,
+}
+
+/// The list of messages that an AG-UI client would hold.
 #[derive(Default)]
 pub(super) struct Messages {
     entries: Vec<Entry>,
     places: HashMap<String, usize>,
-    /// For each call: the place of its message, and the call's place in that message.
-    calls: HashMap<String, (usize, usize)>,
+    calls: HashMap<String, CallLocation>,
 }
 
 impl Messages {
@@ -41,15 +52,15 @@ impl Messages {
                 "assistant" => messages.add_answer(message, &mut earlier_calls),
                 "tool" => {}
                 role => {
-                    let said = match message.is_system() {
+                    let fields = match message.is_system() {
                         true => object! { "role": role, "content": content::text(&message.parts) },
                         false => {
                             object! { "role": "user", "content": content::write(&message.parts) }
                         }
                     };
-                    // Some models number their calls anew in each answer.
+                    // Some models reuse the same call ids in each answer.
                     messages.calls.clear();
-                    messages.push(said.with("id", &message.id).or(message.extra(AG_UI)));
+                    messages.push(fields.with("id", &message.id).or(message.extra(AG_UI)));
                 }
             }
         }
@@ -60,8 +71,8 @@ impl Messages {
     fn add_answer(&mut self, answer: &Message, earlier_calls: &mut HashSet<String>) {
         let mut writer = Writer::new(answer.id(), std::mem::take(earlier_calls));
         let events = match &answer.parts[..] {
-            // An end user's context keeps only a message's text, so the text gets the message's id
-            // back.
+            // An end user's context keeps only the text of a message, so the message's id is
+            // restored here.
             [only]
                 if answer.task.is_none()
                     && only.kind == PartKind::Text
@@ -77,13 +88,13 @@ impl Messages {
     }
 
     pub fn apply_all(&mut self, events: &[Object]) {
-        // Each snapshot has the whole history, so only the last one counts.
+        // Each snapshot contains the whole history, so only the last one matters.
         let last_snapshot = events
             .iter()
             .rposition(|event| event.kind() == "MESSAGES_SNAPSHOT");
 
-        for (place, event) in events.iter().enumerate() {
-            if Some(place) == last_snapshot {
+        for (index, event) in events.iter().enumerate() {
+            if Some(index) == last_snapshot {
                 self.replace(event.objects("messages"));
             } else {
                 self.apply(event);
@@ -91,7 +102,8 @@ impl Messages {
         }
     }
 
-    /// Applies an event as it is streamed, when a call's arguments may come in pieces.
+    /// Applies a live event. Unlike in [`Self::apply_all`], a call's arguments can arrive in
+    /// several events.
     pub fn append(&mut self, event: &Object) {
         let kind = event.kind();
         match self.call(&event.text("toolCallId")) {
@@ -114,26 +126,28 @@ impl Messages {
     }
 
     fn push(&mut self, message: Object) -> usize {
-        let place = self.entries.len();
+        let message_index = self.entries.len();
         let calls = message.objects("toolCalls");
-        self.calls.extend(
-            calls
-                .iter()
-                .enumerate()
-                .map(|(own, call)| (call.text("id").into(), (place, own))),
-        );
+        for (call_index, call) in calls.iter().enumerate() {
+            self.calls.insert(
+                call.text("id").into(),
+                CallLocation {
+                    message_index,
+                    call_index,
+                },
+            );
+        }
 
-        self.places.insert(message.text("id").into(), place);
-        let (text, results, patches) = Default::default();
+        self.places.insert(message.text("id").into(), message_index);
         self.entries.push(Entry {
             message,
             calls,
-            text,
-            results,
-            patches,
+            text: String::new(),
+            results: Vec::new(),
+            patches: Vec::new(),
             is_result: false,
         });
-        place
+        message_index
     }
 
     fn message(&mut self, id: &str) -> Option<&mut Entry> {
@@ -141,11 +155,13 @@ impl Messages {
     }
 
     fn call(&mut self, id: &str) -> Option<&mut Object> {
-        let (message, own) = *self.calls.get(id)?;
-        self.entries[message].calls.get_mut(own)
+        let location = *self.calls.get(id)?;
+        self.entries[location.message_index]
+            .calls
+            .get_mut(location.call_index)
     }
 
-    /// A folded call has its arguments in one event.
+    /// Applies an event of stored output, in which a call has all its arguments in one event.
     fn apply(&mut self, event: &Object) -> Option<()> {
         let id = event.text("messageId");
         let is_new = !self.places.contains_key(&*id);
@@ -209,23 +225,35 @@ impl Messages {
         let parent = start
             .string("parentMessageId")
             .filter(|parent| !parent.is_empty());
-        let place = match parent
+        let parent_index = parent
             .as_ref()
             .and_then(|parent| self.places.get(parent))
-            .copied()
-        {
-            Some(place) if self.entries[place].message.text("role") == "assistant" => place,
-            taken => {
-                let id = parent.as_deref().filter(|_| taken.is_none()).unwrap_or(&id);
+            .copied();
+        let message_index = match parent_index {
+            Some(index) if self.entries[index].message.text("role") == "assistant" => index,
+            _ => {
+                // The new message cannot use the parent's id if a message of another role has that
+                // id.
+                let message_id: &str = match &parent {
+                    Some(parent) if parent_index.is_none() => parent,
+                    _ => &id,
+                };
                 self.push(
-                    object! { "id": id, "role": "assistant" }.or(start.only(&["subagentRunId"])),
+                    object! { "id": message_id, "role": "assistant" }
+                        .or(start.only(&["subagentRunId"])),
                 )
             }
         };
 
         let function = object! { "name": start.get("toolCallName"), "arguments": "" };
-        let calls = &mut self.entries[place].calls;
-        self.calls.insert(id.to_string(), (place, calls.len()));
+        let calls = &mut self.entries[message_index].calls;
+        self.calls.insert(
+            id.to_string(),
+            CallLocation {
+                message_index,
+                call_index: calls.len(),
+            },
+        );
         calls.push(
             object! { "id": id, "type": "function", "function": function }
                 .or(start.only(&["metadata"])),
@@ -233,8 +261,8 @@ impl Messages {
     }
 
     fn add_result(&mut self, result: Object) {
-        // An end user chooses a result's id, so a result replaces only a message about the same
-        // call.
+        // An end user can choose the id of a result. A result may therefore replace only a message
+        // about the same call.
         if let Some(earlier) = self
             .message(&result.text("id"))
             .filter(|earlier| earlier.message.get("toolCallId") == result.get("toolCallId"))
@@ -243,25 +271,26 @@ impl Messages {
             return;
         }
 
-        let caller = self
+        let caller_index = self
             .calls
             .get(&*result.text("toolCallId"))
-            .map(|(message, _)| *message);
-        let place = self.push(result);
-        if let Some(caller) = caller {
-            self.entries[place].is_result = true;
-            self.entries[caller].results.push(place);
+            .map(|location| location.message_index);
+        let index = self.push(result);
+        if let Some(caller_index) = caller_index {
+            self.entries[index].is_result = true;
+            self.entries[caller_index].results.push(index);
         }
     }
 
-    /// A server's snapshot replaces all messages. Reasoning, activity and instructions stay if the
-    /// snapshot has none of that role.
+    /// Replaces all messages with a server's snapshot. Reasoning, activity and instructions are
+    /// preserved if the snapshot has no message with that role.
     fn replace(&mut self, snapshot: Vec<Object>) {
-        let lacks = |role: &&str| snapshot.iter().all(|message| message.text("role") != *role);
+        let is_missing_role =
+            |role: &&str| snapshot.iter().all(|message| message.text("role") != *role);
         let preserved: Vec<&str> = ["reasoning", "activity"]
             .into_iter()
             .chain(INSTRUCTIONS)
-            .filter(lacks)
+            .filter(is_missing_role)
             .collect();
 
         let mut by_id: HashMap<String, &Object> = snapshot
@@ -271,7 +300,7 @@ impl Messages {
         let earlier = std::mem::take(self);
         for message in earlier.list() {
             match by_id.remove(&*message.text("id")) {
-                Some(later) => _ = self.push(later.clone()),
+                Some(replacement) => _ = self.push(replacement.clone()),
                 None if preserved.contains(&&*message.text("role")) => _ = self.push(message),
                 None => {}
             }
@@ -284,10 +313,11 @@ impl Messages {
             self.push(message.clone());
         }
 
-        earlier
-            .patches()
-            .filter(|_| preserved.contains(&"activity"))
-            .for_each(|patch| _ = self.apply(&patch));
+        if preserved.contains(&"activity") {
+            for patch in earlier.patches() {
+                self.apply(&patch);
+            }
+        }
     }
 
     pub fn list(&self) -> Vec<Object> {
@@ -295,7 +325,7 @@ impl Messages {
             entry
                 .results
                 .iter()
-                .map(|place| self.entries[*place].whole())
+                .map(|index| self.entries[*index].whole())
                 .collect::<Vec<_>>()
         };
         self.entries

@@ -1,12 +1,17 @@
-//! AG-UI 1.0, which CopilotKit and `HttpAgent` read.
+//! The AG-UI protocol, version 1.0, which CopilotKit and `HttpAgent` use. Each request is called a
+//! *run*, and a conversation is called a *thread*.
 //!
 //! # Layout
-//! * [`request`]: a run's input; `content`: the content of users' messages, in both directions
-//! * `writer`: parts as events; `spans`: what these have opened; [`encoder`]: a run around them
-//! * `messages`: history, built from those events as the client would; `state`: the shared state
-//! * `replay`, `retraction`: what assistant-ui needs besides a snapshot, at a join and at a restart
-//! * [`decoder`]: the relay's request, and a server's events as parts
-//! * `langgraph`: the interrupts of LangGraph's adapter
+//! * [`request`] parses a run's input, and `content` converts the content of users' messages.
+//! * `writer` converts parts into events, and `spans` keeps their starts and ends paired.
+//!   [`encoder`] wraps these events in a run.
+//! * `messages` builds the history from the same events, as a client would. `state` tracks the
+//!   state that a page shares with its agent.
+//! * `replay` and `retraction` send the extra events that the assistant-ui library needs when it
+//!   joins a run and when a stream restarts.
+//! * [`decoder`] lets `muster connect` call an AG-UI server, and converts that server's events into
+//!   parts.
+//! * `langgraph` handles the interrupts of LangGraph's adapter.
 
 mod content;
 pub mod decoder;
@@ -24,5 +29,5 @@ use super::extra::Protocol;
 
 pub const AG_UI: Protocol = Protocol("ag-ui");
 
-/// The fields of a request that are no options.
+/// The request fields that Muster interprets. All other fields are passed to the worker as options.
 const REQUEST_FIELDS: &[&str] = &["threadId", "runId", "parentRunId", "messages", "resume"];

@@ -1,57 +1,64 @@
-//! The newest message of a run that is joined, as events after the snapshot.
+//! Replays the newest message as events after the snapshot, for an AG-UI client that joins a
+//! running task.
 //!
-//! assistant-ui builds the message that a run writes from that run's events alone. Without them it
-//! would show only what comes after the join, and have no call for an approval to be about.
+//! The assistant-ui library builds a run's message only from the events of that run. Without the
+//! replay, it would show only the output after the join, and it would not know the tool call that
+//! an approval refers to.
 
 use std::collections::HashSet;
 
 use crate::doors::object::{Object, object};
 
-/// Moves the text of the newest message, and of the reasoning around it, from a snapshot's `list`
-/// into the returned events. These begin with the other `starts`. A message with an id in `known`
-/// stays whole, since assistant-ui would not take it again.
+/// Moves the text of the newest message, and of the reasoning around it, out of `snapshot` and into
+/// the returned events. The start events that are not part of the replay come first.
+///
+/// A message in `client_message_ids` stays in the snapshot, because assistant-ui would ignore its
+/// events.
 pub(super) fn replay_newest(
-    list: &mut [Object],
+    snapshot: &mut [Object],
     mut starts: Vec<Object>,
-    known: &HashSet<String>,
+    client_message_ids: &HashSet<String>,
     with_calls: bool,
 ) -> Vec<Object> {
     let is_reasoning = |message: &Object| message.text("role") == "reasoning";
-    let newest = list
+    let newest = snapshot
         .iter()
         .rposition(|message| ["user", "assistant"].contains(&&*message.text("role")));
     let Some(newest) = newest else { return starts };
-    let is_wanted =
-        |message: &Object| !message.has("subagentRunId") && !known.contains(&*message.text("id"));
-    let from = match list[newest].text("role") == "assistant" && is_wanted(&list[newest]) {
-        true => {
-            newest
-                - list[..newest]
-                    .iter()
-                    .rev()
-                    .take_while(|message| is_reasoning(message))
-                    .count()
-        }
-        false => newest + 1,
+
+    let should_replay = |message: &Object| {
+        !message.has("subagentRunId") && !client_message_ids.contains(&*message.text("id"))
+    };
+    let replays_newest =
+        snapshot[newest].text("role") == "assistant" && should_replay(&snapshot[newest]);
+    let first_replayed = if replays_newest {
+        let preceding = snapshot[..newest].iter().rev();
+        newest
+            - preceding
+                .take_while(|message| is_reasoning(message))
+                .count()
+    } else {
+        newest + 1
     };
 
     let mut events = Vec::new();
-    let mut calls = HashSet::new();
-    for message in list[from..].iter_mut().filter(|message| is_wanted(message)) {
+    let mut replayed_call_ids = HashSet::new();
+    for message in snapshot[first_replayed..]
+        .iter_mut()
+        .filter(|message| should_replay(message))
+    {
         match message.string("role").unwrap_or_default().as_str() {
             "reasoning" => move_text("REASONING", message, &mut starts, &mut events),
             "assistant" => {
                 move_text("TEXT", message, &mut starts, &mut events);
-                for call in message
-                    .objects("toolCalls")
-                    .into_iter()
-                    .filter(|_| with_calls)
-                {
-                    copy_call(&call, message, &mut starts, &mut events);
-                    calls.extend(call.string("id"));
+                if with_calls {
+                    for call in message.objects("toolCalls") {
+                        copy_call(&call, message, &mut starts, &mut events);
+                        replayed_call_ids.extend(call.string("id"));
+                    }
                 }
             }
-            "tool" if calls.contains(&*message.text("toolCallId")) => {
+            "tool" if replayed_call_ids.contains(&*message.text("toolCallId")) => {
                 let result = object! { "type": "TOOL_CALL_RESULT", "messageId": message.get("id") };
                 events.push(result.or(message.only(&["role", "toolCallId", "content"])));
             }
@@ -62,31 +69,39 @@ pub(super) fn replay_newest(
     starts.into_iter().chain(events).collect()
 }
 
-/// Removes the starts that begin with `sort` and have `id` in `field`. Returns whether there was
-/// one.
-fn take_start(starts: &mut Vec<Object>, sort: &str, field: &str, id: &str) -> bool {
+/// Removes the start events whose type begins with `type_prefix` and whose `field` equals `id`.
+/// Returns whether any were removed.
+fn take_start(starts: &mut Vec<Object>, type_prefix: &str, field: &str, id: &str) -> bool {
     let count = starts.len();
-    starts.retain(|start| !(start.kind().starts_with(sort) && start.text(field) == id));
+    starts.retain(|start| !(start.kind().starts_with(type_prefix) && start.text(field) == id));
     starts.len() < count
 }
 
-fn move_text(sort: &str, message: &mut Object, starts: &mut Vec<Object>, events: &mut Vec<Object>) {
+fn move_text(
+    type_prefix: &str,
+    message: &mut Object,
+    starts: &mut Vec<Object>,
+    events: &mut Vec<Object>,
+) {
     let id = message.string("id").unwrap_or_default();
     let Some(text) = message.string("content").filter(|text| !text.is_empty()) else {
         return;
     };
 
     let event =
-        |stage: &str| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id };
-    let is_open = take_start(starts, &format!("{sort}_MESSAGE_"), "messageId", &id);
+        |stage: &str| object! { "type": format!("{type_prefix}_MESSAGE_{stage}"), "messageId": id };
+    let is_open = take_start(starts, &format!("{type_prefix}_MESSAGE_"), "messageId", &id);
     events.push(event("START").or(message.only(&["role", "name"])));
     events.push(event("CONTENT").with("delta", &text));
-    events.extend((!is_open).then(|| event("END")));
+    if !is_open {
+        events.push(event("END"));
+    }
+
     message.set("content", "");
 }
 
-/// The call stays in the snapshot too, since the first arguments after a start replace those that a
-/// client has.
+/// Replays a tool call. The call can also stay in the snapshot, because the first arguments after a
+/// start event replace the client's copy.
 fn copy_call(call: &Object, message: &Object, starts: &mut Vec<Object>, events: &mut Vec<Object>) {
     let id = call.string("id").unwrap_or_default();
     let function = call.object("function");
@@ -100,5 +115,7 @@ fn copy_call(call: &Object, message: &Object, starts: &mut Vec<Object>, events: 
         .string("arguments")
         .filter(|arguments| !arguments.is_empty());
     events.extend(arguments.map(|arguments| event("ARGS").with("delta", &arguments)));
-    events.extend((!is_open).then(|| event("END")));
+    if !is_open {
+        events.push(event("END"));
+    }
 }

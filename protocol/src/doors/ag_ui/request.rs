@@ -1,4 +1,7 @@
-//! A run's input: a new message, answers, or neither.
+//! Parses the input of an AG-UI run.
+//!
+//! A run can carry a new message from the user, or answers to the task's questions. A run with
+//! neither joins the latest turn of the conversation.
 
 use super::{AG_UI, REQUEST_FIELDS, content, langgraph};
 use crate::base::error_code::Refusal;
@@ -18,7 +21,7 @@ pub struct Run {
     resume: Vec<Object>,
 }
 
-/// Whether an entry of `resume` approves.
+/// Returns whether an entry of `resume` grants an approval.
 pub(super) fn approves(entry: &Object) -> bool {
     entry.text("status") == "resolved"
         && (entry.is("payload") || entry.object("payload").is("approved"))
@@ -34,24 +37,25 @@ impl Run {
             resume: body.list("resume")?,
         };
 
-        for (place, message) in run.messages.iter().enumerate() {
+        for (index, message) in run.messages.iter().enumerate() {
             message
                 .required::<String>("role")
-                .map_err(|refusal| in_message(refusal, place))?;
+                .map_err(|refusal| in_message(refusal, index))?;
         }
 
-        for (place, entry) in run.resume.iter().enumerate() {
+        for (index, entry) in run.resume.iter().enumerate() {
             for field in ["interruptId", "status"] {
                 entry
                     .required::<String>(field)
-                    .map_err(|refusal| refusal.named(format!("resume[{place}].{field}")))?;
+                    .map_err(|refusal| refusal.named(format!("resume[{index}].{field}")))?;
             }
         }
 
         Ok(run)
     }
 
-    /// What the client has of the last answer.
+    /// Returns the messages after the last user message, newest first. They are the client's copy
+    /// of the current answer.
     pub(super) fn answer_messages(&self) -> impl Iterator<Item = &Object> {
         self.messages
             .iter()
@@ -59,7 +63,7 @@ impl Run {
             .take_while(|message| !is_of_user(message))
     }
 
-    /// The ids of the calls that the client has from earlier turns.
+    /// Returns the ids of the tool calls that the client has from earlier turns.
     pub(super) fn earlier_calls(&self) -> impl Iterator<Item = String> {
         let earlier = self
             .messages
@@ -71,7 +75,8 @@ impl Run {
             .filter_map(|call| call.string("id"))
     }
 
-    /// The messages of the last answer, newest first, even if a new message follows them.
+    /// Returns the messages of the last answer, newest first, even if a new user message follows
+    /// them.
     fn last_answer(&self) -> impl Iterator<Item = &Object> {
         let before_new = self
             .messages
@@ -81,13 +86,13 @@ impl Run {
         before_new.take_while(|message| !is_of_user(message))
     }
 
-    /// The `tool` messages among those.
+    /// Returns the `tool` messages of the last answer.
     pub fn tool_results(&self) -> impl Iterator<Item = &Object> {
         self.last_answer()
             .filter(|message| message.text("role") == "tool")
     }
 
-    /// Whether the run has anything that could answer a question.
+    /// Returns whether the run contains anything that could answer a question.
     #[must_use]
     pub fn has_answers(&self) -> bool {
         self.resumes()
@@ -101,8 +106,9 @@ impl Run {
         !self.resume.is_empty() || langgraph::answer_in(&self.options).is_some()
     }
 
-    /// Whether the run cancels every interrupt. A page does so when a person writes instead of
-    /// answering, since the client takes no new message while an interrupt is open.
+    /// Returns whether the run cancels every interrupt. A page does this when the user writes a new
+    /// message instead of answering, because the AG-UI client accepts no message while an interrupt
+    /// is open.
     #[must_use]
     pub fn cancels_all(&self) -> bool {
         self.resume
@@ -110,7 +116,7 @@ impl Run {
             .all(|entry| entry.text("status") == "cancelled")
     }
 
-    /// The turn that the run's last message names, if that message is the user's.
+    /// Returns the turn that the last message refers to, if that message is from the user.
     #[must_use]
     pub fn last_turn(&self) -> Option<TurnName> {
         self.messages
@@ -123,19 +129,21 @@ impl Run {
         if !self.messages.last().is_some_and(is_of_user) {
             return Ok(None);
         }
-        let mut new = LastMessage::of(
+
+        let mut new_message = LastMessage::of(
             self.messages.clone(),
             AG_UI.wrap(self.options.clone()),
             read_message,
         )?;
-        new.request.key = Some(self.id.clone());
-        Ok(Some(new))
+        new_message.request.key = Some(self.id.clone());
+        Ok(Some(new_message))
     }
 
+    /// Returns the run's answer to a question, if it has one.
     #[must_use]
     pub fn answer(&self, question: &Question) -> Option<Answer> {
-        if let Some(value) =
-            langgraph::event(question).and_then(|_| langgraph::answer_in(&self.options))
+        if langgraph::event(question).is_some()
+            && let Some(value) = langgraph::answer_in(&self.options)
         {
             return Some(answer(question, &value));
         }
@@ -148,7 +156,7 @@ impl Run {
             return self.tool_answer(question);
         };
 
-        let given = match question.kind {
+        let parsed_answer = match question.kind {
             QuestionKind::Approval => Answer {
                 reason: entry.object("payload").string("reason"),
                 ..answer(question, &approves(entry))
@@ -159,13 +167,18 @@ impl Run {
 
         Some(Answer {
             extra: AG_UI.wrap(entry.clone()),
-            ..given
+            ..parsed_answer
         })
     }
 
     #[must_use]
     pub fn tool_answer(&self, question: &Question) -> Option<Answer> {
-        let call = own_call(question).filter(|_| question.kind == QuestionKind::Tool)?;
+        if question.kind != QuestionKind::Tool {
+            return None;
+        }
+
+        // If the model reused a call id, the client knows the call by an id with a suffix.
+        let call = own_call(question)?;
         let prefix = format!("{call}{}", super::writer::REUSED);
         let calls = self
             .last_answer()
@@ -174,23 +187,24 @@ impl Run {
             .filter_map(|call| call.string("id"))
             .find(|id| id.starts_with(&prefix));
         let call = reused.as_deref().unwrap_or(call);
+
         let message = self
             .tool_results()
             .find(|message| message.text("toolCallId") == call)?;
-        let given = match message.string("error").filter(|error| !error.is_empty()) {
+        let parsed_answer = match message.string("error").filter(|error| !error.is_empty()) {
             Some(error) => error_answer(question, &error),
             None => answer(question, &message.json("content")),
         };
 
         Some(Answer {
             extra: AG_UI.wrap(result_extra(message)),
-            ..given
+            ..parsed_answer
         })
     }
 }
 
-/// Whether a message begins a turn. A steering message has the user's role too, but is part of an
-/// answer.
+/// Returns whether a message starts a turn. A steering message (a correction sent to a running
+/// task) also has the role `user`, but it is part of an answer.
 fn is_of_user(message: &Object) -> bool {
     let is_steering = |(_, rest): (TaskId, &str)| {
         rest.strip_prefix('-')
@@ -200,33 +214,41 @@ fn is_of_user(message: &Object) -> bool {
     message.text("role") == "user" && !task_in(&message.text("id")).is_some_and(is_steering)
 }
 
-/// The fields of a `tool` message that a `tool_result` part has no place for.
+/// Returns the fields of a `tool` message that a `tool_result` part cannot represent.
 pub(super) fn result_extra(message: &Object) -> Object {
-    let is_lost = message.has("error") || message.string("content").is_none();
-    let content = message.get("content").filter(|_| is_lost);
+    let needs_original_content = message.has("error") || message.string("content").is_none();
+    let content = if needs_original_content {
+        message.get("content")
+    } else {
+        None
+    };
     object! { "messageId": message.get("id"), "content": content }
         .or(message.only(&["error", "metadata"]))
 }
 
-pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
-    let mut role: String = sent.required("role")?;
-    let id: Option<String> = sent.optional("id")?;
-    let text = |kind| {
-        let part = Part::new(kind).with_text(sent.get("content").map(as_text).unwrap_or_default());
+pub(super) fn read_message(raw_message: &Object) -> Result<Message, Refusal> {
+    let mut role: String = raw_message.required("role")?;
+    let id: Option<String> = raw_message.optional("id")?;
+    let text_part = |kind| {
+        let part =
+            Part::new(kind).with_text(raw_message.get("content").map(as_text).unwrap_or_default());
         AG_UI.with_extra(
             part.with("done", &true),
-            sent.only(&["name", "metadata"]).with("messageId", &id),
+            raw_message
+                .only(&["name", "metadata"])
+                .with("messageId", &id),
         )
     };
 
     let parts = match role.as_str() {
         "assistant" => {
-            let calls = sent
+            let calls = raw_message
                 .list("toolCalls")?
                 .into_iter()
                 .map(|call| AG_UI.with_extra(call_part(&call), object! { "parentMessageId": id }));
-            sent.has("content")
-                .then(|| text(PartKind::Text))
+            raw_message
+                .has("content")
+                .then(|| text_part(PartKind::Text))
                 .into_iter()
                 .chain(calls)
                 .collect()
@@ -234,29 +256,31 @@ pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
         "reasoning" => {
             role = "assistant".into();
             let signed = object! { "type": "REASONING_ENCRYPTED_VALUE", "subtype": "message", "entityId": id };
-            let signature = sent
+            let signature = raw_message
                 .get("encryptedValue")
                 .map(|value| AG_UI.raw(&signed.with("encryptedValue", value)));
-            [text(PartKind::Reasoning)]
+            [text_part(PartKind::Reasoning)]
                 .into_iter()
                 .chain(signature)
                 .collect()
         }
         "tool" => {
             let result = Part::new(PartKind::ToolResult)
-                .with("call", &sent.required::<String>("toolCallId")?);
+                .with("call", &raw_message.required::<String>("toolCallId")?);
             vec![AG_UI.with_extra(
-                result.with("output", &sent.json("content")),
-                result_extra(sent),
+                result.with("output", &raw_message.json("content")),
+                result_extra(raw_message),
             )]
         }
         "activity" => Vec::new(),
-        _ => content::read(sent)?,
+        _ => content::read(raw_message)?,
     };
 
-    let extra = AG_UI
-        .wrap(sent.without(&["id", "role", "content"]))
-        .filter(|_| role != "assistant");
+    let extra = if role == "assistant" {
+        None
+    } else {
+        AG_UI.wrap(raw_message.without(&["id", "role", "content"]))
+    };
     Ok(Message {
         id,
         role,

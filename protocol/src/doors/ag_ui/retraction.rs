@@ -1,8 +1,8 @@
-//! The second snapshot that takes a lost worker's output back.
+//! Removes a crashed worker's unfinished output from an AG-UI client, by sending a second snapshot.
 //!
-//! assistant-ui keeps the message that a run is writing, whatever a snapshot says, and lets go of
-//! it only when a text with another id starts. So the snapshot of a restart is sent again after the
-//! start of the next message.
+//! The assistant-ui library keeps the message that a run is writing, whatever a snapshot says. It
+//! releases that message only when a text with a different id starts. The snapshot that was sent at
+//! the restart is therefore sent again after the next message has started.
 
 use std::collections::HashSet;
 
@@ -10,7 +10,7 @@ use super::messages::Messages;
 use crate::doors::object::{Object, object};
 
 pub(super) struct Retraction {
-    /// What a client should have by now.
+    /// The messages that the client should have at this point.
     pub messages: Messages,
     /// The ids of the discarded messages.
     pub discarded: HashSet<String>,
@@ -19,8 +19,8 @@ pub(super) struct Retraction {
 }
 
 impl Retraction {
-    /// Writes an event. Returns whether it has begun a message, so that the snapshot was written
-    /// too.
+    /// Writes an event. If the event starts a new message, also writes the snapshot and returns
+    /// true.
     pub fn write(&mut self, event: Object, events: &mut Vec<Object>) -> bool {
         let is_text = event.kind() == "TEXT_MESSAGE_START";
         let id = match &*event.kind() {
@@ -37,7 +37,8 @@ impl Retraction {
             return false;
         };
 
-        // A relayed server may give its second answer the id of its first.
+        // A server behind `muster connect` may reuse the id of the discarded answer for its new
+        // answer.
         if self.discarded.contains(&id) {
             self.write_alone(events);
         }
@@ -58,16 +59,16 @@ impl Retraction {
         true
     }
 
-    /// Writes the snapshot although no message begins. It follows an empty text, and takes that
-    /// back too.
+    /// Writes the snapshot without waiting for a new message. An empty text makes the client
+    /// release its current message, and the snapshot then removes that text too.
     pub fn write_alone(&self, events: &mut Vec<Object>) {
         events.extend(empty_text(&self.unused_id));
         self.snapshot(None, events);
     }
 
-    fn snapshot(&self, begun: Option<Object>, events: &mut Vec<Object>) {
+    fn snapshot(&self, started_message: Option<Object>, events: &mut Vec<Object>) {
         let mut list = self.messages.list();
-        list.extend(begun);
+        list.extend(started_message);
         events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list });
         events.extend(self.messages.patches());
     }

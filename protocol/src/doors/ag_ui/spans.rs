@@ -1,11 +1,15 @@
-//! What a run has opened. The client throws at a second start, at an end without its start, and at
-//! the run's end while anything is open.
+//! Keeps the start and end events of an AG-UI run correctly paired.
+//!
+//! A *span* is anything with a start event and an end event, such as a text or a tool call. The
+//! client throws an error if a span starts twice, if it ends without a start, or if it is still
+//! open when the run ends.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::doors::object::{Object, object};
 
-/// The type of a start, that of its end, and the field that names both.
+/// For each kind of span: the type of its start event, the type of its end event, and the field
+/// that has its id.
 const SPANS: &[(&str, &str, &str)] = &[
     ("TEXT_MESSAGE_START", "TEXT_MESSAGE_END", "messageId"),
     (
@@ -22,9 +26,17 @@ const SPANS: &[(&str, &str, &str)] = &[
 const SUB_AGENT: &str = "subagentRunId";
 const SUB_AGENT_END: &str = "SUBAGENT_FINISHED";
 
+#[derive(PartialEq, Eq, Hash)]
+struct SpanKey {
+    start_type: &'static str,
+    id: String,
+    /// Set only for steps, because different sub-agents can use the same step name.
+    sub_agent_id: String,
+}
+
 struct Span {
     order: usize,
-    /// How often the span was started without an end.
+    /// The number of start events that have no end event yet.
     depth: usize,
     start: Object,
     end: Object,
@@ -32,14 +44,15 @@ struct Span {
 
 #[derive(Default)]
 pub(super) struct Spans {
-    open: HashMap<(&'static str, String, String), Span>,
-    /// The sub-agents that have started. The client lets each start only once in a run.
+    open: HashMap<SpanKey, Span>,
+    /// The sub-agents that have started. The client allows each sub-agent to start only once in a
+    /// run.
     sub_agents: HashSet<String>,
     count: usize,
 }
 
 impl Spans {
-    /// The event, unless it is out of place.
+    /// Records an event, and returns it unless the client would reject it.
     pub fn admit(&mut self, event: Object) -> Option<Object> {
         let kind = event.kind();
         let Some(&(start, end, field)) = SPANS
@@ -49,29 +62,33 @@ impl Spans {
             return Some(event);
         };
 
-        let name = event.string(field)?;
-        let key = (
-            start,
-            name,
-            if field == "stepName" {
-                event.text(SUB_AGENT).into()
-            } else {
-                String::new()
-            },
-        );
+        let id = event.string(field)?;
+        let sub_agent_id = if field == "stepName" {
+            event.text(SUB_AGENT).into()
+        } else {
+            String::new()
+        };
+        let key = SpanKey {
+            start_type: start,
+            id,
+            sub_agent_id,
+        };
 
         if kind != start {
             let span = self.open.get_mut(&key)?;
             span.depth -= 1;
-            return (span.depth == 0)
-                .then(|| self.open.remove(&key))
-                .and(Some(event));
+            if span.depth > 0 {
+                return None;
+            }
+
+            self.open.remove(&key);
+            return Some(event);
         }
 
         let has_parent = self
             .sub_agents
             .contains(&*event.text("parentSubagentRunId"));
-        if field == SUB_AGENT && !self.sub_agents.insert(key.1.clone()) {
+        if field == SUB_AGENT && !self.sub_agents.insert(key.id.clone()) {
             return None;
         }
 
@@ -88,7 +105,7 @@ impl Spans {
         (span.depth == 1).then_some(event)
     }
 
-    /// The start events of the open spans, oldest first.
+    /// Returns the start events of the open spans, oldest first.
     pub fn into_starts(self) -> impl Iterator<Item = Object> {
         let mut open: Vec<Span> = self.open.into_values().collect();
         open.sort_by_key(|span| span.order);
@@ -96,7 +113,7 @@ impl Spans {
             .flat_map(|span| std::iter::repeat_n(span.start, span.depth))
     }
 
-    /// Ends all but the sub-agents, which the next attempt could not start again.
+    /// Ends all spans except sub-agents, because the next attempt could not start those again.
     pub fn close_for_restart(&mut self) -> Vec<Object> {
         self.close(|end| end.kind() != SUB_AGENT_END)
     }
@@ -109,10 +126,10 @@ impl Spans {
         })
     }
 
-    fn close(&mut self, is_closed: impl Fn(&Object) -> bool) -> Vec<Object> {
+    fn close(&mut self, should_close: impl Fn(&Object) -> bool) -> Vec<Object> {
         let mut closed: Vec<Span> = self
             .open
-            .extract_if(|_, span| is_closed(&span.end))
+            .extract_if(|_, span| should_close(&span.end))
             .map(|(_, span)| span)
             .collect();
         closed.sort_by_key(|span| std::cmp::Reverse(span.order));

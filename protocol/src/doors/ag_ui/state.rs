@@ -1,5 +1,5 @@
-//! The state that a page and its agent share. A turn begins with the state in its options, and its
-//! events change it.
+//! Tracks the state document that an AG-UI page shares with its agent. Each turn starts with the
+//! state in its options, and the turn's `STATE_` events change the state.
 
 use serde_json::Value;
 
@@ -9,14 +9,14 @@ use crate::doors::history::Turn;
 use crate::doors::object::{Object, object};
 use crate::streams::part::{Part, PartKind};
 
-/// Patches that copy can double a state at each operation.
+/// This limit is needed because each `copy` operation in a patch can double the size of the state.
 const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The events that give a client a turn's state.
+/// Returns the events that rebuild a turn's state on a client.
 pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
-    // An answer at this door has replaced the options, and their new state includes the earlier
-    // events.
-    let since = parts
+    // An answer from an AG-UI client replaces the options. The state in the new options already
+    // includes the earlier events.
+    let last_answer_index = parts
         .iter()
         .rposition(|part| part.kind == PartKind::Answer && !AG_UI.extra(part).is_empty());
     let initial = AG_UI
@@ -24,7 +24,7 @@ pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
         .get("state")
         .map(|state| object! { "type": "STATE_SNAPSHOT", "snapshot": state });
 
-    let changes = parts[since.unwrap_or(0)..]
+    let changes = parts[last_answer_index.unwrap_or(0)..]
         .iter()
         .filter_map(|part| AG_UI.event(part));
     initial
@@ -33,8 +33,8 @@ pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
         .collect()
 }
 
-/// The events that give a client the state after several turns. A turn from another door inherits
-/// the state before it.
+/// Returns the events that rebuild the state after several turns. A turn that was sent through
+/// another protocol inherits the previous state.
 pub(super) fn events_of<'a>(turns: impl Iterator<Item = &'a Turn>) -> Vec<Object> {
     from_last_snapshot(
         turns
@@ -43,6 +43,8 @@ pub(super) fn events_of<'a>(turns: impl Iterator<Item = &'a Turn>) -> Vec<Object
     )
 }
 
+/// Drops the events before the last snapshot. If there are only deltas, an empty snapshot is put
+/// before them.
 pub(super) fn from_last_snapshot(mut events: Vec<Object>) -> Vec<Object> {
     match events
         .iter()
@@ -57,7 +59,8 @@ pub(super) fn from_last_snapshot(mut events: Vec<Object>) -> Vec<Object> {
     }
 }
 
-/// The state that a client would have after these events. The relay sends that state to its server.
+/// Computes the state that a client would have after these events. `muster connect` sends this
+/// state to its server.
 pub(super) fn apply(events: &[Object]) -> Json {
     let Some((first, deltas)) = events.split_first() else {
         return Json::empty_object();
@@ -66,11 +69,15 @@ pub(super) fn apply(events: &[Object]) -> Json {
         return first.json("snapshot");
     }
 
-    let state = first.json("snapshot").parse().unwrap_or_default();
-    // A patch that does not fit is skipped, as the client does.
-    Json::of(&deltas.iter().fold(state, |state: Value, delta| {
-        patched(&state, delta).unwrap_or(state)
-    }))
+    let mut state: Value = first.json("snapshot").parse().unwrap_or_default();
+    for delta in deltas {
+        // A client skips a patch that cannot be applied, so this does too.
+        if let Some(next_state) = patched(&state, delta) {
+            state = next_state;
+        }
+    }
+
+    Json::of(&state)
 }
 
 fn patched(state: &Value, delta: &Object) -> Option<Value> {

@@ -1,4 +1,4 @@
-//! Writes the parts of one answer as events.
+//! Converts the parts of one task's output into AG-UI events.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -11,8 +11,8 @@ use crate::doors::questions::{ClientCalls, result_text};
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::fingerprint;
 
-/// Prefixes of the event types that no `raw` part may have, since the client throws if such an
-/// event is out of place.
+/// The prefixes of event types that are never forwarded from a `raw` part, because the client
+/// throws an error if such an event is out of order.
 const STRUCTURAL: &[&str] = &[
     "RUN_",
     "TEXT_MESSAGE_",
@@ -22,13 +22,13 @@ const STRUCTURAL: &[&str] = &[
     "THINKING_",
 ];
 
-/// Joins a call's id and a unique suffix if a model has used that id before. The client would
-/// otherwise overwrite the earlier call.
+/// If a model reuses a call id, this separator and a unique suffix are appended to the id.
+/// Otherwise, the client would overwrite the earlier call.
 pub(super) const REUSED: &str = "_reused_";
 
-/// A text, reasoning or call that has started and not ended.
+/// A text, reasoning or tool call that has started but not ended.
 struct Open {
-    /// The event for more content, without its `delta`.
+    /// The template for content events, without the `delta` field.
     content: Object,
     end: Object,
     sent: usize,
@@ -38,26 +38,34 @@ struct Call {
     seq: u64,
     /// The call's `toolCallId` and `subagentRunId`.
     ids: Object,
-    /// The id of the first result's message, which a later result replaces.
+    /// The message id of the call's first result. A later result replaces that message.
     result_id: Option<String>,
+}
+
+/// The assistant message that the next tool call belongs to.
+struct ParentMessage {
+    id: String,
+    /// The sub-agent that wrote the message, if any.
+    sub_agent: Option<Json>,
 }
 
 #[derive(Default)]
 pub(super) struct Writer {
-    /// What the ids of the answer's messages begin with.
+    /// The prefix of the message ids that this writer generates.
     prefix: String,
+    /// The open texts and reasoning, by sequence number.
     texts: BTreeMap<u64, Open>,
+    /// The tool calls whose arguments are still streaming, by sequence number.
     inputs: BTreeMap<u64, Open>,
-    /// A text without an id, which the next part ends.
+    /// The sequence number of an open text that has no id. Such a text ends when the next part
+    /// starts.
     unnamed_text: Option<u64>,
     last_seq: u64,
     calls: HashMap<String, Call>,
-    /// The ids of the calls in the thread's earlier answers.
+    /// The ids of the tool calls in the conversation's earlier turns.
     pub earlier_calls: HashSet<String>,
     of_clients: ClientCalls,
-    /// The id of the assistant's message that the next call belongs to, and the sub-agent that
-    /// wrote that message.
-    caller: Option<(String, Option<Json>)>,
+    caller: Option<ParentMessage>,
 }
 
 impl Writer {
@@ -71,11 +79,13 @@ impl Writer {
 
     pub fn all(&mut self, parts: &[Part]) -> Vec<Object> {
         let mut events = Vec::new();
-        parts.iter().for_each(|part| self.part(part, &mut events));
+        for part in parts {
+            self.part(part, &mut events);
+        }
         events
     }
 
-    /// The id by which the client knows a call, if that call has no result yet.
+    /// Returns the id by which the client knows a call, if the call has no result yet.
     pub fn open_call_id(&self, id: &str) -> Option<String> {
         self.calls
             .get(id)
@@ -127,10 +137,9 @@ impl Writer {
                         .into_values()
                         .map(|open| open.end),
                 );
-                self.of_clients
-                    .result_in(part)
-                    .into_iter()
-                    .for_each(|result| self.result(&result, events));
+                if let Some(result) = self.of_clients.result_in(part) {
+                    self.result(&result, events);
+                }
             }
             PartKind::File => {
                 let file = object! { "url": part.get("url"), "media_type": part.get("media_type"), "name": part.get("name") };
@@ -154,14 +163,14 @@ impl Writer {
         let seq = seq_of(part);
         if !self.texts.contains_key(&seq) {
             let extra = AG_UI.extra(part);
-            let (sort, role) = match part.kind {
+            let (type_prefix, role) = match part.kind {
                 PartKind::Reasoning => ("REASONING", "reasoning"),
                 PartKind::Message => ("TEXT", "user"),
                 _ => ("TEXT", "assistant"),
             };
 
             let id = self.message_id(part);
-            let event = |stage| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id, "subagentRunId": part.get("parent") };
+            let event = |stage| object! { "type": format!("{type_prefix}_MESSAGE_{stage}"), "messageId": id, "subagentRunId": part.get("parent") };
             events.push(event("START").with("role", role).or(extra));
             self.texts.insert(
                 seq,
@@ -172,27 +181,32 @@ impl Writer {
                 },
             );
             self.unnamed_text = part.get("id").is_none().then_some(seq);
-            self.caller = (part.kind == PartKind::Text).then(|| (id, part.get("parent").cloned()));
+            self.caller = (part.kind == PartKind::Text).then(|| ParentMessage {
+                id,
+                sub_agent: part.get("parent").cloned(),
+            });
         }
 
         grow(&mut self.texts, part, events);
     }
 
-    /// A call that grows after its end starts again, and the client replaces its arguments.
+    /// Writes a tool call. A call that grows after its end is started again, and the client then
+    /// replaces its arguments.
     fn call(&mut self, part: &Part, events: &mut Vec<Object>) {
         let seq = seq_of(part);
         if !self.inputs.contains_key(&seq) {
             let id = part.string("id").unwrap_or_default();
-            let mut shown_id = id.clone();
+            let mut client_call_id = id.clone();
             let is_reused = match self.calls.get(&id) {
                 Some(call) => call.seq != seq && call.result_id.is_some(),
                 None => self.earlier_calls.contains(&id),
             };
 
-            // A relayed AG-UI server needs its own ids back.
+            // A call that came from an AG-UI server keeps its id, because the server needs that id
+            // back.
             if is_reused && AG_UI.extra(part).is_empty() {
                 self.calls.remove(&id);
-                shown_id = format!(
+                client_call_id = format!(
                     "{id}{REUSED}{:x}",
                     fingerprint(&Json::of(&self.message_id(part))) as u32
                 );
@@ -203,7 +217,7 @@ impl Writer {
             } else {
                 self.parent_message(part)
             };
-            let ids = object! { "toolCallId": shown_id, "subagentRunId": part.get("parent") };
+            let ids = object! { "toolCallId": client_call_id, "subagentRunId": part.get("parent") };
             let call = self.calls.entry(id).or_insert(Call {
                 seq,
                 ids,
@@ -238,12 +252,16 @@ impl Writer {
         if !extra.is_empty() {
             return extra.string("parentMessageId");
         }
-        let caller = self
+
+        let previous = self
             .caller
             .take()
-            .filter(|(_, parent)| parent.as_ref() == call.get("parent"));
-        let caller = caller.unwrap_or_else(|| (self.message_id(call), call.get("parent").cloned()));
-        Some(self.caller.insert(caller).0.clone())
+            .filter(|message| message.sub_agent.as_ref() == call.get("parent"));
+        let message = previous.unwrap_or_else(|| ParentMessage {
+            id: self.message_id(call),
+            sub_agent: call.get("parent").cloned(),
+        });
+        Some(self.caller.insert(message).id.clone())
     }
 
     fn result(&mut self, result: &Part, events: &mut Vec<Object>) {
@@ -272,8 +290,9 @@ pub(super) fn call_ids(parts: &[Part]) -> impl Iterator<Item = String> {
         .filter_map(|call| call.string("id"))
 }
 
-fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
-    let Some(open) = all.get_mut(&seq_of(part)) else {
+/// Writes the new text of an open item, and ends the item if the part is done.
+fn grow(open_items: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
+    let Some(open) = open_items.get_mut(&seq_of(part)) else {
         return;
     };
 
@@ -284,23 +303,24 @@ fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
 
     if part.is("done") {
         events.extend(
-            all.remove(&seq_of(part))
+            open_items
+                .remove(&seq_of(part))
                 .map(|open| open.end.or(AG_UI.extra(part).only(&["metadata"]))),
         );
     }
 }
 
-/// Writes a sub-agent's status. Its start is written each time, since `Spans` drops a repeated
-/// start.
+/// Writes a sub-agent's status. The start event is written every time, because `SpanTracker` drops
+/// repeated starts.
 fn sub_agent(part: &Part, events: &mut Vec<Object>) {
     let extra = AG_UI.extra(part);
     let event = |kind| object! { "type": kind, "subagentRunId": part.get("id") };
     let started = event("SUBAGENT_STARTED").with("name", &part.get("name").or(part.get("id")));
-    let of_start = extra.without(&["result", "outcome", "message", "code"]);
+    let start_fields = extra.without(&["result", "outcome", "message", "code"]);
     events.push(
         started
             .with("parentSubagentRunId", &part.get("parent"))
-            .or(of_start),
+            .or(start_fields),
     );
 
     match part.string("status").unwrap_or_default().as_str() {

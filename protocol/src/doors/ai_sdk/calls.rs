@@ -1,4 +1,7 @@
-//! The events of tool calls and their results. A question that is about no call is shown as one.
+//! Writes the AI SDK's events for tool calls and their results.
+//!
+//! The AI SDK has no event for a general question. A question that is not about a tool call is
+//! therefore presented as a call of the tool `question` or `approval`.
 
 use super::AI_SDK;
 use crate::base::json::Json;
@@ -9,13 +12,14 @@ use crate::doors::questions::error_text;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
 
-/// The id of the call that stands for a question. The task's id makes it unique, since
-/// `addToolOutput` answers the first call with a given id in the whole chat.
+/// Returns the id of the call that represents a question. The task id makes it unique, because the
+/// client's `addToolOutput` answers the first call with a given id in the whole chat.
 pub(super) fn question_call_id(task: impl std::fmt::Display, question: &Question) -> String {
     format!("{task}:{}", question.id)
 }
 
-/// The call that stands for a question of the wait at `seq`.
+/// Builds the call that represents a question. `seq` is the sequence number of the question's
+/// `wait` part.
 pub(super) fn question_call(task: &str, question: &Question, seq: u64) -> Part {
     let name = if question.kind == QuestionKind::Approval {
         "approval"
@@ -31,34 +35,36 @@ pub(super) fn question_call(task: &str, question: &Question, seq: u64) -> Part {
     call
 }
 
+/// The state of a tool call that is being sent to the client.
 pub(super) struct Call {
     pub seq: u64,
-    /// The fields of the call's `tool-input-start` and `tool-input-available`.
+    /// The fields of the call's `tool-input-start` and `tool-input-available` events.
     fields: Object,
-    /// The arguments so far, including those that an earlier response sent. `leave_to_worker` sends
-    /// them again.
+    /// The arguments so far, including those that an earlier response has sent.
+    /// [`Self::leave_to_worker`] sends them again.
     arguments: String,
-    /// The input as the server's schema has completed it.
+    /// The input after a relayed server has validated it against the tool's schema, which can add
+    /// defaults.
     validated: Option<Json>,
-    /// Whether the client has left the state `input-streaming`.
+    /// Whether the call has left the client's `input-streaming` state.
     pub is_complete: bool,
     pub has_result: bool,
 }
 
 impl Call {
     pub fn start(part: &Part, events: &mut Vec<Object>) -> Self {
-        let (fields, arguments) = Default::default();
         let mut call = Self {
             seq: seq_of(part),
-            fields,
-            arguments,
+            fields: Object::default(),
+            arguments: String::new(),
             validated: None,
             is_complete: false,
             has_result: false,
         };
         call.take_fields(part);
 
-        // Early versions of the client take `providerMetadata` only with the whole input.
+        // Early versions of the client accept `providerMetadata` only together with the complete
+        // input.
         events.push(
             call.fields
                 .without(&["providerMetadata"])
@@ -110,7 +116,7 @@ impl Call {
         self.input().is_some()
     }
 
-    /// Ends the input with the event that runs the page's `onToolCall`.
+    /// Ends the input with `tool-input-available`, which runs the page's `onToolCall` callback.
     pub fn make_available(&mut self, events: &mut Vec<Object>) {
         if !std::mem::replace(&mut self.is_complete, true) {
             let input = self.input().unwrap_or_else(Json::empty_object);
@@ -123,15 +129,15 @@ impl Call {
         }
     }
 
-    /// Tells the client not to wait for this call's result. The client posts an answer only once
-    /// every call of the step has a result.
+    /// Tells the client not to wait for this call's result. Otherwise, the client would not post an
+    /// answer until every call of the step has a result.
     pub fn leave_to_worker(&mut self, events: &mut Vec<Object>) {
         self.fields = std::mem::take(&mut self.fields).with("providerExecuted", &true);
         self.is_complete = false;
         self.make_available(events);
     }
 
-    /// Ends the input without running the page's `onToolCall`.
+    /// Ends the input without running the page's `onToolCall` callback.
     pub fn complete(&mut self, events: &mut Vec<Object>) {
         if self.arguments.is_empty() {
             self.send("{}", events);
@@ -153,15 +159,15 @@ pub(super) fn result_event(result: &Part) -> Object {
     }
 }
 
-/// Has no `reason`, unless a relayed server has sent one: before 6.0.231 and 7.0.32, the client
-/// throws at that field.
+/// Builds an approval request. It has a `reason` field only if a relayed server sent one, because
+/// clients before 6.0.231 and 7.0.32 throw an error on that field.
 pub(super) fn approval_request(question: &Question, call: &str) -> Object {
     let event =
         object! { "type": "tool-approval-request", "approvalId": question.id, "toolCallId": call };
     event.or(AI_SDK.fields_in(question.extra.as_ref()))
 }
 
-/// An approval's prompt, in a form that every client takes.
+/// Sends an approval's prompt as a data part, which every client version accepts.
 pub(super) fn approval_prompt(question: &Question) -> Option<Object> {
     let data = object! { "id": question.id, "prompt": question.prompt.as_ref()? };
     Some(object! { "type": "data-approval", "data": data, "transient": true })

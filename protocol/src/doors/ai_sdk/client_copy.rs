@@ -1,5 +1,8 @@
-//! The client's copy of the message that it continues, so that the encoder sends no part twice. The
-//! seq of the wait is not enough for that: a worker may go on writing while its task waits.
+//! Tracks which parts an AI SDK client already has, so that the encoder sends no part twice.
+//!
+//! When the client answers a question, it posts its copy of the assistant's message, and the
+//! response continues that message. The position of the question is not enough to tell what the
+//! client has, because a worker can keep writing while its task waits for an answer.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -14,26 +17,26 @@ use crate::tasks::record::questions::fingerprint;
 
 #[derive(Default)]
 pub(super) struct ClientCopy {
-    /// The seq of the last wait that the client has answered. The client has received every part up
-    /// to that wait, even if its request leaves some out.
+    /// The sequence number of the last `wait` part that the client has answered. The client has
+    /// received every part up to that point, even if its request omits some.
     pub wait_seq: u64,
-    /// The copy's parts that the encoder has not matched yet, in order under each key: a text's
-    /// length, or else 0.
+    /// The client's parts that have not been matched yet, in order, grouped by [`key_of`]. Each
+    /// entry is the length of a text, or 0 for any other part.
     lengths: HashMap<String, VecDeque<usize>>,
-    /// The copy's tool parts, by the ids of their calls.
+    /// The client's tool parts, by call id.
     calls: HashMap<String, Object>,
-    /// The calls in the copy's last step whose input may still grow.
+    /// The ids of the calls in the client's last step whose input is still incomplete.
     pub streaming: HashSet<String>,
-    /// Whether a restart has discarded the text of the copy's last step, so that the client has to
+    /// Whether a restart has discarded the text of the client's last step, so that the client must
     /// reset that step.
     pub is_stale: bool,
-    /// Whether a call in the copy's last step waits for the person. The client then does not post
-    /// again by itself.
+    /// Whether a call in the client's last step is waiting for the user. If so, the client does not
+    /// post again automatically.
     pub is_waiting: bool,
 }
 
-/// The key by which a part is matched. Data with an id is replaced in place, so its content is in
-/// its key.
+/// Returns the key by which a part is matched. A data part with an id can be updated in place, so
+/// its key includes its content.
 fn key_of(part: &Object) -> String {
     let is_replaced = part.kind().starts_with("data-") && part.has("id");
     if is_replaced {
@@ -44,35 +47,35 @@ fn key_of(part: &Object) -> String {
 }
 
 impl ClientCopy {
-    pub fn of(sent: &Continuation, parts: &[Part]) -> Self {
+    pub fn of(client_message: &Continuation, parts: &[Part]) -> Self {
         let is_answered = |part: &&Part| {
             asked_in(part)
                 .iter()
-                .any(|question| sent.answer(question).is_some())
+                .any(|question| client_message.answer(question).is_some())
         };
-        let last_step = sent
+        let last_step_start = client_message
             .parts
             .iter()
             .rposition(|part| part.kind() == "step-start")
-            .map_or(0, |place| place + 1);
+            .map_or(0, |index| index + 1);
 
         let texts: Vec<&str> = parts
             .iter()
             .filter(|part| part.is_answer_text())
             .map(Part::text)
             .collect();
-        let last_text = sent.parts[last_step..]
+        let last_text = client_message.parts[last_step_start..]
             .iter()
             .rfind(|part| part.kind() == "text")
             .map(|part| part.text("text"));
         let is_stale = last_text.is_some_and(|text| !texts.concat().contains(&*text));
-        let wait_seq = parts
-            .iter()
-            .rfind(is_answered)
-            .filter(|_| !is_stale)
-            .map_or(0, seq_of);
+        let wait_seq = if is_stale {
+            0
+        } else {
+            parts.iter().rfind(is_answered).map_or(0, seq_of)
+        };
 
-        let waits = |part: &Object| {
+        let is_waiting_for_user = |part: &Object| {
             matches!(
                 &*part.text("state"),
                 "approval-requested" | "input-available"
@@ -82,22 +85,25 @@ impl ClientCopy {
         let mut copy = Self {
             wait_seq,
             is_stale,
-            is_waiting: sent.parts[last_step..].iter().any(waits),
+            is_waiting: client_message.parts[last_step_start..]
+                .iter()
+                .any(is_waiting_for_user),
             ..Self::default()
         };
 
-        let streaming = sent.parts[last_step..]
+        let streaming = client_message.parts[last_step_start..]
             .iter()
             .filter(|part| part.text("state") == "input-streaming");
         copy.streaming = streaming
             .filter_map(|part| part.string("toolCallId"))
             .collect();
 
-        for part in &sent.parts[..if is_stale {
-            last_step
+        let valid_parts = if is_stale {
+            &client_message.parts[..last_step_start]
         } else {
-            sent.parts.len()
-        }] {
+            &client_message.parts[..]
+        };
+        for part in valid_parts {
             let key = if is_tool(part) {
                 call_key(&part.text("toolCallId"))
             } else {
@@ -114,25 +120,26 @@ impl ClientCopy {
         copy
     }
 
-    /// Matches the task's next part of this type. Returns how many of its bytes the client has;
-    /// `None` if the client lacks the part.
+    /// Matches the task's next part of this type against the client's parts. Returns how many of
+    /// its bytes the client has, or `None` if the client lacks the part.
     pub fn take_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
-        let mut had = None;
-        // The client stores a text that went on after a wait as several parts.
-        while had.is_none_or(|had| had < length)
-            && let Some(more) = self.lengths.get_mut(kind).and_then(VecDeque::pop_front)
+        let mut client_bytes = None;
+        // If a text continued after a wait, the client stores it as several parts.
+        while client_bytes.is_none_or(|client_bytes| client_bytes < length)
+            && let Some(part_bytes) = self.lengths.get_mut(kind).and_then(VecDeque::pop_front)
         {
-            *had.get_or_insert(0) += more;
+            *client_bytes.get_or_insert(0) += part_bytes;
         }
 
         if seq <= self.wait_seq {
             Some(length)
         } else {
-            had
+            client_bytes
         }
     }
 
-    /// Matches the part that this event would add. Returns whether the client has that part.
+    /// Matches the part that this event would add. Returns whether the client already has that
+    /// part.
     pub fn take(&mut self, event: &Object, seq: u64) -> bool {
         if self.lengths.is_empty() {
             return false;
@@ -140,18 +147,19 @@ impl ClientCopy {
         self.take_text(&key_of(event), seq, 0).is_some()
     }
 
-    /// Ends the matching after the replay, since later parts are new to the client. The calls stay:
-    /// the results that the client has just posted are still to come back as answers.
+    /// Stops matching after the existing output has been replayed, because later parts are always
+    /// new. The calls are retained, because the results that the client has just posted will still
+    /// appear in the stream as answers.
     pub fn forget_parts(&mut self) {
         self.lengths.clear();
     }
 
-    /// Matches a call. Returns whether the client has that call.
+    /// Matches a tool call. Returns whether the client already has that call.
     pub fn take_call(&mut self, id: &str, seq: u64) -> bool {
         self.take_text(&call_key(id), seq, 0).is_some()
     }
 
-    /// Matches a result. Returns whether the client already shows the same one.
+    /// Matches a tool result. Returns whether the client already has the same result.
     pub fn take_result(&mut self, event: &Object, seq: u64) -> bool {
         let outcome = |part: &Object| fingerprint(&Json::of(&part.only(&["output", "errorText"])));
         seq <= self.wait_seq

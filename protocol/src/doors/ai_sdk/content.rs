@@ -1,4 +1,4 @@
-//! The events of texts, files, data and sources, and the finish reason.
+//! Writes the AI SDK's events for texts, files, data and sources, and determines the finish reason.
 
 use super::AI_SDK;
 use crate::base::json::Json;
@@ -8,6 +8,7 @@ use crate::doors::object::{Object, object};
 use crate::doors::relay::EarlyEnd;
 use crate::streams::part::{Part, PartKind};
 
+/// A text or reasoning part that is still being streamed.
 pub(super) struct OpenText {
     pub kind: &'static str,
     pub id: String,
@@ -33,8 +34,8 @@ impl OpenText {
     }
 }
 
-/// Writes a file, data, a sub-agent or a steering message. These have the same form in a stream and
-/// in a message.
+/// Formats a file, data, a sub-agent's status or a steering message. These parts have the same
+/// format in a stream and in a stored message.
 pub(super) fn whole_part(part: &Part) -> Object {
     let data = |name: &str| object! { "type": format!("data-{name}"), "id": part.get("id") };
     let event = match part.kind {
@@ -56,15 +57,15 @@ pub(super) fn whole_part(part: &Part) -> Object {
     event.or(AI_SDK.extra(part))
 }
 
-/// The events of a `raw` part: its own event if it is of this protocol, or else the web pages that
-/// it cites.
+/// Returns the events for a `raw` part. A part that came from an AI SDK server yields its original
+/// event. A part from another protocol yields the web pages that it cites.
 pub(super) fn raw_events(part: &Part) -> Vec<Object> {
     if let Some(event) = AI_SDK.event(part) {
         return vec![event];
     }
 
-    let source = |(place, citation): (usize, Object)| {
-        let id = format!("source-{}-{place}", seq_of(part));
+    let source = |(index, citation): (usize, Object)| {
+        let id = format!("source-{}-{index}", seq_of(part));
         citation
             .only(&["url", "title"])
             .with("type", "source-url")

@@ -1,4 +1,5 @@
-//! Posts a turn as `useChat` would, and reads the UI message stream as parts.
+//! Lets `muster connect` forward a task to an AI SDK server. It posts the conversation as `useChat`
+//! would, and converts the server's UI message stream into parts.
 
 use std::collections::HashMap;
 
@@ -17,56 +18,60 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind, Respondent, fingerprint};
 
 #[must_use]
-pub fn exchange(claimed: &Claimed) -> Exchange {
-    let mut messages = claimed.messages();
-    messages
-        .iter_mut()
-        .filter(|message| message.role == "user")
-        .for_each(|message| prepare(message, claimed.is_of_end_user));
+pub fn exchange(relayed: &Claimed) -> Exchange {
+    let mut messages = relayed.messages();
+    for message in &mut messages {
+        if message.role == "user" {
+            prepare(message, relayed.is_of_end_user);
+        }
+    }
+
     let messages = for_model(ui_messages(
         &messages,
         Respondent::Owner,
-        &[claimed.turn.id],
+        &[relayed.turn.id],
     ));
 
-    let continued = messages
+    let continued_message_id = messages
         .last()
         .filter(|last| last.text("role") == "assistant")
         .and_then(|last| last.get("id"));
-    let sent = AI_SDK.fields_in(claimed.turn.options.as_ref());
-    let regenerates = continued.is_none() && sent.text("trigger") == REGENERATE;
+    let client_options = AI_SDK.fields_in(relayed.turn.options.as_ref());
+    let regenerates =
+        continued_message_id.is_none() && client_options.text("trigger") == REGENERATE;
     let body = object! {
-        "id": claimed.thread,
+        "id": relayed.thread,
         "trigger": if regenerates { REGENERATE } else { SUBMIT },
         "messages": messages,
         "message": messages.last(),
-        "messageId": continued,
+        "messageId": continued_message_id,
     };
 
     let decoder = StreamDecoder {
-        open_calls: open_calls(&claimed.turn.parts),
+        open_calls: open_calls(&relayed.turn.parts),
         ..StreamDecoder::default()
     };
     (
-        body.or(claimed.options(AI_SDK, REQUEST_FIELDS)),
+        body.or(relayed.options(AI_SDK, REQUEST_FIELDS)),
         Box::new(decoder),
     )
 }
 
-fn prepare(message: &mut Message, is_of_end_user: bool) {
+fn prepare(message: &mut Message, is_from_end_user: bool) {
     let has_text = message.parts.iter().any(Part::is_answer_text);
     for part in &mut message.parts {
-        // Servers give a model no data parts, so data that is a caller's message at another door
-        // becomes text.
-        let is_said = |name: String| {
+        // AI SDK servers do not pass data parts to the model. Data that a caller sent as its
+        // message through another protocol is therefore converted to text.
+        let is_message_content = |name: String| {
             name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str())
         };
-        if part.kind == PartKind::Data && part.string("name").is_some_and(is_said) {
+        if part.kind == PartKind::Data && part.string("name").is_some_and(is_message_content) {
             *part = Part::of_text(text_or_data(part).unwrap_or_default());
         }
 
-        // Some providers copy `providerMetadata` into the model's message, even a role.
-        if is_of_end_user && part.get("extra").is_some() {
+        // Some providers copy `providerMetadata` into the model's message, which would let an end
+        // user change the message's role.
+        if is_from_end_user && part.get("extra").is_some() {
             *part = part.clone().with(
                 "extra",
                 &AI_SDK.wrap(AI_SDK.extra(part).only(&["providerReference"])),
@@ -86,31 +91,35 @@ fn prepare(message: &mut Message, is_of_end_user: bool) {
 
 #[derive(Default)]
 struct StreamDecoder {
-    /// The texts that have begun and not ended, as the parts that extend them.
+    /// The texts that have started but not ended. Each entry is the template for that text's
+    /// deltas.
     texts: Vec<Part>,
-    /// The arguments so far of the calls whose input is streaming.
+    /// The arguments so far of each call whose input is still streaming, by call id.
     inputs: HashMap<String, String>,
     open_calls: Vec<String>,
-    /// Requests for approval. They become questions only at the end, since the server may decide
-    /// them itself.
+    /// The approval requests. They become questions only at the end of the response, because the
+    /// server may still decide them itself.
     approvals: Vec<Object>,
-    /// Whether the current step has results that the model has not seen.
+    /// Whether the current step has tool results that the model has not seen yet.
     has_results: bool,
     is_in_step: bool,
-    /// Whether the last part written is the step that keeps the tools' results.
+    /// Whether the last part written is a `step` part that was written early.
     early_step: EarlyStep,
     has_unfinished_output: bool,
     finish: Option<Object>,
 }
 
-/// A step is written as soon as the tools have run. The next `start-step` comes only with the
-/// model's first token, and a relay that died before that token would make the tools run again.
+/// Tracks a `step` part that is written as soon as the tools have run.
+///
+/// A `step` part protects the output before it from a restart. The server's next `start-step` event
+/// arrives only with the model's first token, and if the relay died before that, the tools would
+/// run again.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum EarlyStep {
     #[default]
     None,
     Written,
-    /// The server's `start-step` has come since, and the written step stands for that event.
+    /// The server's `start-step` event has arrived since, and needs no further `step` part.
     Started,
 }
 
@@ -123,6 +132,7 @@ impl StreamDecoder {
         if std::mem::take(&mut self.early_step) == EarlyStep::Started && !begins_step {
             parts.push(Part::new(PartKind::Step));
         }
+
         self.has_unfinished_output = part.kind != PartKind::Step;
         parts.push(part);
     }
@@ -136,6 +146,7 @@ impl StreamDecoder {
         }
     }
 
+    /// Writes an early `step` part if all tools have finished. See [`EarlyStep`].
     fn keep_results(&mut self, parts: &mut Vec<Part>) {
         if self.has_results
             && self.has_unfinished_output
@@ -158,8 +169,8 @@ impl StreamDecoder {
         parts: &mut Vec<Part>,
     ) -> Result<(), Refusal> {
         let part = Part::new(kind).with("id", &event.required::<String>("id")?);
-        let open = self.texts.iter().position(|open| *open == part);
-        let written = match (stage, open) {
+        let open_index = self.texts.iter().position(|open_index| *open_index == part);
+        let written = match (stage, open_index) {
             ("start", None) => {
                 self.texts.push(part.clone());
                 part
@@ -169,7 +180,7 @@ impl StreamDecoder {
                 part
             }
             ("delta", Some(_)) => part.with_text(event.required::<String>("delta")?),
-            (_, Some(place)) => self.texts.remove(place).with("done", &true),
+            (_, Some(index)) => self.texts.remove(index).with("done", &true),
             (_, None) => {
                 return Err(invalid(
                     "id",
@@ -217,10 +228,11 @@ impl StreamDecoder {
                 Some(_) => extra.set("input", &input),
                 None => call = call.with_text(input.as_str()),
             }
-            // Without `done`, a page does not run a call whose input is invalid.
+            // The `done` flag is omitted for invalid input, so that a page does not run the call.
             call = call.with_some("done", (stage == "input-available").then_some(true));
-            self.open_calls
-                .extend(Some(id).filter(|_| !event.is("providerExecuted")));
+            if !event.is("providerExecuted") {
+                self.open_calls.push(id);
+            }
         }
 
         self.write(
@@ -248,7 +260,7 @@ impl StreamDecoder {
             _ => result.with("error", &event.text("errorText")),
         };
 
-        // The other fields of an invalid input are its call's.
+        // The other fields of an `input-error` event have already been stored with the call.
         let extra = if stage == "input-error" {
             event.only(&["dynamic", "providerExecuted"])
         } else {
@@ -268,7 +280,7 @@ impl StreamDecoder {
             self.has_results |= !event.is("providerExecuted");
         }
 
-        // An approved call runs before the first step.
+        // A server runs an approved call before its first step starts.
         if !self.is_in_step {
             self.keep_results(parts);
         }
@@ -297,10 +309,9 @@ impl StreamDecoder {
                         request.get("approvalId") == event.get("approvalId")
                     })
                     .collect();
-                decided
-                    .iter()
-                    .chain([event])
-                    .for_each(|event| self.write(AI_SDK.raw(event), parts));
+                for approval_event in decided.iter().chain([event]) {
+                    self.write(AI_SDK.raw(approval_event), parts);
+                }
             }
         }
 
@@ -331,7 +342,7 @@ impl StreamDecoder {
     }
 }
 
-/// Ignores spaces, but not the order of fields.
+/// Compares two JSON texts. Whitespace is ignored, but the order of fields is not.
 fn is_same_json(streamed: &str, input: &Json) -> bool {
     let is_same_value = serde_json::from_str::<Json>(streamed)
         .is_ok_and(|streamed| fingerprint(&streamed) == fingerprint(input));
@@ -357,7 +368,7 @@ impl Decoder for StreamDecoder {
                     );
                 }
 
-                // Merged streams have several, and data may follow the last.
+                // A merged stream has several `finish` events, and data may follow the last one.
                 self.finish = (kind == "finish").then(|| event.without(&["messageMetadata"]));
             }
             ("start", "step") => self.start_step(parts),
@@ -365,7 +376,7 @@ impl Decoder for StreamDecoder {
                 self.is_in_step = false;
                 self.keep_results(parts);
             }
-            // Only a new attempt takes output back.
+            // Only a new attempt can discard output that has already been written.
             ("reset", "step") if self.has_unfinished_output => {
                 return failed(Failure {
                     retry_in_ms: Some(0),
@@ -397,8 +408,8 @@ impl Decoder for StreamDecoder {
     }
 
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome> {
-        // A route that writes its own events may leave out `finish`, but a step that has begun must
-        // end.
+        // A server that writes its own events may omit `finish`. That is accepted unless a step is
+        // still open.
         let finish = self
             .finish
             .take()
@@ -408,7 +419,8 @@ impl Decoder for StreamDecoder {
             return Some(Outcome::Failed(Failure::cut_short(&reason)));
         }
 
-        // A limit or a filter may cut a call short, as another try would.
+        // A token limit or a content filter can truncate a call. A retry would end the same way, so
+        // those cases are not failures.
         if !self.inputs.is_empty() && !matches!(&*reason, "length" | "content-filter") {
             return Some(Outcome::Failed(Failure::cut_call()));
         }
@@ -423,7 +435,7 @@ impl Decoder for StreamDecoder {
             return Some(Outcome::Asking(questions));
         }
 
-        // The AI SDK gives these reasons when its model's stream had none.
+        // The AI SDK reports these reasons when the model's stream had no finish reason.
         if matches!(&*reason, "other" | "unknown") && !self.has_results {
             return Some(Outcome::Failed(Failure::no_finish_reason()));
         }

@@ -1,7 +1,8 @@
-//! Writes parts as the events of one assistant's message.
+//! Streams a task's output to an AI SDK client, as the events of one assistant message.
 //!
-//! The client looks for calls, and takes output back, only within its last step. A step therefore
-//! begins only when it has something to show, and only once the calls before it have their results.
+//! The client divides a message into steps, and can update tool calls or discard output only in the
+//! last step. The encoder therefore starts a step only when the step has content, and only when all
+//! earlier calls have their results.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -20,8 +21,8 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
 use crate::tasks::record::{Ending, TaskStatus};
 
-/// Prefixes of the event types that no `raw` part may have, since the client throws if such an
-/// event is out of place.
+/// The prefixes of event types that are never forwarded from a `raw` part, because the client
+/// throws an error if such an event is out of order.
 const STRUCTURAL: &[&str] = &[
     "start",
     "finish",
@@ -35,11 +36,11 @@ const STRUCTURAL: &[&str] = &[
     "reasoning-end",
 ];
 
-/// What begins the next step.
+/// The kind of part that will start the next step.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextStep {
     Nothing,
-    /// Text, reasoning or a call, as at the start of a server's response.
+    /// Text, reasoning or a tool call.
     ModelOutput,
     AnyPart,
 }
@@ -47,31 +48,36 @@ enum NextStep {
 pub struct MessageEncoder {
     message_id: String,
     respondent: Respondent,
-    /// Whether the events are for [`super::messages`], which runs no tools and takes events that
-    /// version 6 refuses.
+    /// Whether the events are for building the history in [`super::messages`]. The history runs no
+    /// tools, and accepts events that version 6 of the client rejects.
     is_history: bool,
+    /// The client's copy of the message, if this response continues one.
     continued: Option<Continuation>,
     copy: ClientCopy,
     texts: BTreeMap<u64, OpenText>,
-    /// A text without an id, which the next part ends.
+    /// The sequence number of an open text that has no id. Such a text ends when the next part
+    /// starts.
     unnamed_text: Option<u64>,
     last_seq: u64,
     calls: HashMap<String, Call>,
-    /// The calls without a result or an answer.
+    /// The ids of the calls that have neither a result nor an answer.
     open_calls: BTreeSet<String>,
-    /// The calls in the client's last step.
+    /// The ids of the calls in the client's last step.
     step_calls: Vec<String>,
-    /// Each question, with the call that shows it.
+    /// Each question by its id, with the id of the call that represents it.
     questions: HashMap<String, (Question, String)>,
+    /// The ids of the approvals that a relayed server has requested and will decide itself.
     raw_approvals: HashSet<String>,
     is_replaying: bool,
     next_step: NextStep,
-    /// The first part in the client's last step; `None` while that is empty.
+    /// The sequence number of the first part in the client's last step, or `None` if that step is
+    /// empty.
     step_seq: Option<u64>,
     has_step: bool,
     /// Whether this response has sent a `start-step` without its `finish-step`.
     is_in_step: bool,
     has_added_part: bool,
+    /// Whether this response continues a message but has nothing to add to it.
     is_idle: bool,
     finish: Object,
 }
@@ -119,9 +125,10 @@ impl MessageEncoder {
             ..Self::new(message_id.into(), respondent, None)
         };
         let mut events = Vec::new();
-        parts
-            .iter()
-            .for_each(|part| encoder.part(part, &mut events));
+        for part in parts {
+            encoder.part(part, &mut events);
+        }
+
         encoder.end_texts(&mut events);
         if is_ended {
             encoder.fail_open_calls(&mut events);
@@ -129,7 +136,8 @@ impl MessageEncoder {
         events
     }
 
-    /// Sends parts again. The page's tools run only for the calls that are still open.
+    /// Sends parts that were written earlier. The page runs its tools only for the calls that are
+    /// still open.
     fn replay(&mut self, parts: &[Part], begins_steps: bool, events: &mut Vec<Object>) {
         self.is_replaying = true;
         for part in parts {
@@ -154,7 +162,8 @@ impl MessageEncoder {
         }
     }
 
-    /// Comes before each event that adds a part to the message.
+    /// Starts a new step if one is due. Call this before each event that adds a part to the
+    /// message.
     fn before_new_part(&mut self, seq: u64, is_model_output: bool, events: &mut Vec<Object>) {
         if self.next_step == NextStep::AnyPart
             || self.next_step == NextStep::ModelOutput && is_model_output
@@ -171,12 +180,12 @@ impl MessageEncoder {
         self.has_step = true;
         self.step_seq = None;
 
-        // More input would reach the client as a second call in the new step.
+        // The calls of the previous step are completed, because the client would treat further
+        // input as a second call in the new step.
         for id in std::mem::take(&mut self.step_calls) {
-            self.calls
-                .get_mut(&id)
-                .into_iter()
-                .for_each(|call| call.complete(events));
+            if let Some(call) = self.calls.get_mut(&id) {
+                call.complete(events);
+            }
         }
 
         if self.copy.take_text("step-start", seq, 0).is_none() {
@@ -225,16 +234,16 @@ impl MessageEncoder {
         self.before_new_part(seq, true, events);
         self.unnamed_text = part.get("id").is_none().then_some(seq);
         let id = part.string("id").unwrap_or_else(|| format!("part-{seq}"));
-        let had = self.copy.take_text(kind, seq, part.text().len());
+        let client_bytes = self.copy.take_text(kind, seq, part.text().len());
         let mut open = OpenText {
             kind,
             id,
-            sent: had.unwrap_or(0),
+            sent: client_bytes.unwrap_or(0),
             is_started: false,
             extra: part.get("extra").cloned(),
         };
 
-        if had.is_none_or(|had| had < part.text().len()) {
+        if client_bytes.is_none_or(|client_bytes| client_bytes < part.text().len()) {
             self.has_added_part = true;
             open.start(events);
         }
@@ -268,7 +277,8 @@ impl MessageEncoder {
         };
 
         call.grow(part, events);
-        if self.is_history || part.is("done") && !self.is_replaying && call.has_valid_input() {
+        let is_ready = part.is("done") && !self.is_replaying && call.has_valid_input();
+        if self.is_history || is_ready {
             call.make_available(events);
         }
     }
@@ -277,9 +287,18 @@ impl MessageEncoder {
         self.before_new_part(seq_of(part), true, events);
         let is_in_copy = self.copy.take_call(id, seq_of(part));
         let is_complete = is_in_copy && !self.copy.streaming.contains(id);
-        let mut unsent = Vec::new();
-        let mut call = Call::start(part, if is_complete { &mut unsent } else { events });
+
+        let mut discarded_events = Vec::new();
+        let mut call = Call::start(
+            part,
+            if is_complete {
+                &mut discarded_events
+            } else {
+                events
+            },
+        );
         call.is_complete = is_complete;
+
         self.has_added_part |= !is_in_copy;
         if !call.is_run_by_provider() {
             self.open_calls.insert(id.to_owned());
@@ -310,9 +329,9 @@ impl MessageEncoder {
                 continue;
             }
 
-            let own = own_call(&question)
+            let existing_call_id = own_call(&question)
                 .filter(|call| self.calls.get(*call).is_some_and(|call| !call.has_result));
-            let call = own.map(str::to_owned).unwrap_or_else(|| {
+            let call = existing_call_id.map(str::to_owned).unwrap_or_else(|| {
                 self.call(
                     &question_call(&self.message_id, &question, seq_of(wait)),
                     events,
@@ -332,14 +351,23 @@ impl MessageEncoder {
             return;
         }
 
-        // A tool may ask while it runs.
-        let asked: HashSet<&String> = self.questions.values().map(|(_, call)| call).collect();
-        if self.open_calls.iter().any(|id| asked.contains(id)) {
-            for id in self.open_calls.iter().filter(|id| !asked.contains(id)) {
-                self.calls
-                    .get_mut(id)
-                    .into_iter()
-                    .for_each(|call| call.leave_to_worker(events));
+        // A tool can ask a question while it is running. The client must not wait for the results
+        // of such calls before it posts the answer.
+        let question_call_ids: HashSet<&String> =
+            self.questions.values().map(|(_, call)| call).collect();
+        if self
+            .open_calls
+            .iter()
+            .any(|id| question_call_ids.contains(id))
+        {
+            for id in self
+                .open_calls
+                .iter()
+                .filter(|id| !question_call_ids.contains(id))
+            {
+                if let Some(call) = self.calls.get_mut(id) {
+                    call.leave_to_worker(events);
+                }
             }
         }
     }
@@ -353,7 +381,7 @@ impl MessageEncoder {
             return;
         };
 
-        // The answer's `extra` is dropped, since an end user may have written it.
+        // The answer's `extra` is dropped, because an end user may have written it.
         let result = as_result(answer, &call).with("extra", &Object::default());
         if question.kind != QuestionKind::Approval {
             return self.result(&result, events);
@@ -375,7 +403,7 @@ impl MessageEncoder {
         let is_valid = match &*event.kind() {
             "finish" => return self.finish = event.without(&[]),
             "message-metadata" => true,
-            // An approval that a relayed server has decided by itself.
+            // A relayed server has decided this approval by itself.
             "tool-approval-request" => {
                 self.calls.contains_key(&*event.text("toolCallId"))
                     && self.raw_approvals.insert(approval())
@@ -391,7 +419,7 @@ impl MessageEncoder {
         }
     }
 
-    /// Sends a part that takes one event.
+    /// Sends a part that consists of a single event.
     fn whole(&mut self, event: Object, seq: u64, is_new: bool, events: &mut Vec<Object>) {
         if is_new {
             self.before_new_part(seq, false, events);
@@ -402,36 +430,44 @@ impl MessageEncoder {
         }
     }
 
-    /// Sends again what discarded parts had replaced before the part at `first`.
-    fn restore(&mut self, kept: &[Part], discarded: &[Part], first: u64, events: &mut Vec<Object>) {
-        let mut replaced: HashSet<String> = discarded
+    /// Resends the earlier versions of tool results and data parts that a discarded part had
+    /// overwritten. `step_start_seq` is the start of the client's last step, and only parts before
+    /// it are affected.
+    fn restore(
+        &mut self,
+        kept: &[Part],
+        discarded: &[Part],
+        step_start_seq: u64,
+        events: &mut Vec<Object>,
+    ) {
+        let mut replaced_call_ids: HashSet<String> = discarded
             .iter()
             .filter_map(|part| part.string("call"))
             .collect();
-        replaced.retain(|id| {
-            self.calls
-                .get_mut(id)
-                .is_some_and(|call| call.seq < first && std::mem::take(&mut call.has_result))
+        replaced_call_ids.retain(|id| {
+            self.calls.get_mut(id).is_some_and(|call| {
+                call.seq < step_start_seq && std::mem::take(&mut call.has_result)
+            })
         });
 
-        let changed: HashSet<u64> = discarded
+        let changed_seqs: HashSet<u64> = discarded
             .iter()
             .map(seq_of)
-            .filter(|seq| *seq < first)
+            .filter(|seq| *seq < step_start_seq)
             .collect();
-        let mut of_clients = ClientCalls::default();
+        let mut client_calls = ClientCalls::default();
         for part in kept.iter().filter(|part| part.is_own()) {
-            let answered = of_clients.result_in(part);
-            let part = answered.as_ref().unwrap_or(part);
+            let client_result = client_calls.result_in(part);
+            let part = client_result.as_ref().unwrap_or(part);
             match part.kind {
                 PartKind::ToolResult
                     if part
                         .string("call")
-                        .is_some_and(|call| replaced.contains(&call)) =>
+                        .is_some_and(|call| replaced_call_ids.contains(&call)) =>
                 {
                     self.result(part, events)
                 }
-                PartKind::Data | PartKind::Task if changed.contains(&seq_of(part)) => {
+                PartKind::Data | PartKind::Task if changed_seqs.contains(&seq_of(part)) => {
                     events.push(whole_part(part))
                 }
                 _ => {}
@@ -439,8 +475,8 @@ impl MessageEncoder {
         }
     }
 
-    /// Fails the calls that stand for unanswered questions. The fold has closed only the worker's
-    /// own calls.
+    /// Fails the calls that represent unanswered questions. The worker's own open calls already got
+    /// an error result when the task ended.
     fn fail_open_calls(&mut self, events: &mut Vec<Object>) {
         for call in std::mem::take(&mut self.open_calls) {
             let mut result = Part::new(PartKind::ToolResult)
@@ -461,22 +497,30 @@ impl MessageEncoder {
 impl Encoder for MessageEncoder {
     const ENDS_WITH_DONE: bool = true;
 
-    fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
+    fn begin(&mut self, parts: &[Part], is_output_complete: bool, events: &mut Vec<Object>) {
         let continued = self.continued.take();
         self.copy = continued
             .as_ref()
-            .map(|sent| ClientCopy::of(sent, parts))
+            .map(|client_message| ClientCopy::of(client_message, parts))
             .unwrap_or_default();
         events.push(object! { "type": "start", "messageId": self.message_id });
-        events.extend(self.copy.is_stale.then(|| object! { "type": "reset-step" }));
+        if self.copy.is_stale {
+            events.push(object! { "type": "reset-step" });
+        }
+
         self.replay(parts, true, events);
-        self.is_idle =
-            continued.is_some() && is_all && !self.has_added_part && !self.copy.is_waiting;
+
+        self.is_idle = continued.is_some()
+            && is_output_complete
+            && !self.has_added_part
+            && !self.copy.is_waiting;
         if self.is_idle {
-            // An empty step stops a client that would post again after results. The client stores
-            // that step at `start`.
+            // A client may post again automatically if its last step ends with tool results. An
+            // empty step prevents that. The step is sent first, because the client stores it at the
+            // `start` event.
             events.insert(0, object! { "type": "start-step" });
         }
+
         self.copy.forget_parts();
     }
 
@@ -509,11 +553,14 @@ impl Encoder for MessageEncoder {
             PartKind::ToolResult => self.result(part, events),
             PartKind::Wait => self.ask(part, events),
             PartKind::Answer => self.answer(part, events),
-            PartKind::Raw => raw_events(part)
-                .into_iter()
-                .for_each(|event| self.raw(event, seq, events)),
+            PartKind::Raw => {
+                for event in raw_events(part) {
+                    self.raw(event, seq, events);
+                }
+            }
             PartKind::File if !is_new => {}
-            // No client reads a name in a file's event, and early ones throw at it.
+            // No client reads `filename` from a file event, and early versions throw an error on
+            // it.
             PartKind::File if !self.is_history => {
                 self.whole(whole_part(part).without(&["filename"]), seq, true, events)
             }
@@ -525,26 +572,27 @@ impl Encoder for MessageEncoder {
 
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
         self.copy = ClientCopy::default();
-        let first = self.step_seq.unwrap_or(u64::MAX);
-        let is_shown = |part: &&Part| {
+        let step_start_seq = self.step_seq.unwrap_or(u64::MAX);
+        let is_visible = |part: &&Part| {
             part.is_own() && (part.kind != PartKind::Raw || !raw_events(part).is_empty())
         };
         if discarded
             .iter()
-            .filter(is_shown)
-            .any(|part| seq_of(part) >= first)
+            .filter(is_visible)
+            .any(|part| seq_of(part) >= step_start_seq)
         {
             events.push(object! { "type": "reset-step" });
             self.texts.clear();
             self.raw_approvals.clear();
-            self.calls.retain(|_, call| call.seq < first);
+            self.calls.retain(|_, call| call.seq < step_start_seq);
             self.open_calls.clear();
             self.step_seq = None;
             self.last_seq = 0;
 
-            // The client's step may have begun before the last of the worker's.
+            // The client's step can contain parts that the restart did not discard, so those are
+            // sent again.
             self.replay(
-                &kept[kept.partition_point(|part| seq_of(part) < first)..],
+                &kept[kept.partition_point(|part| seq_of(part) < step_start_seq)..],
                 false,
                 events,
             );
@@ -555,7 +603,7 @@ impl Encoder for MessageEncoder {
             }
         }
 
-        self.restore(kept, discarded, first, events);
+        self.restore(kept, discarded, step_start_seq, events);
         Flow::Continue
     }
 
@@ -564,10 +612,10 @@ impl Encoder for MessageEncoder {
             .iter()
             .filter_map(|question| self.questions.get(&question.id))
         {
-            self.calls
-                .get_mut(call)
-                .into_iter()
-                .for_each(|call| call.make_available(events));
+            if let Some(streamed_call) = self.calls.get_mut(call) {
+                streamed_call.make_available(events);
+            }
+
             if question.kind == QuestionKind::Approval {
                 events.extend(
                     approval_prompt(question)

@@ -1,5 +1,7 @@
-//! History as `UIMessage`s. An answer is built from the encoder's events, so loading the answer
-//! gives a page the same message as following its stream.
+//! Builds a conversation's history as the AI SDK's `UIMessage` objects.
+//!
+//! An assistant message is built from the encoder's events. A page therefore gets the same message
+//! whether it loads the history or follows the stream.
 
 use std::collections::HashMap;
 
@@ -13,18 +15,26 @@ use crate::doors::object::{Object, object};
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::Respondent;
 
-/// `open` are the tasks that have not ended.
+/// Converts messages to `UIMessage` objects. `open_task_ids` lists the tasks that have not ended.
 #[must_use]
-pub fn ui_messages(messages: &[Message], respondent: Respondent, open: &[TaskId]) -> Vec<Object> {
+pub fn ui_messages(
+    messages: &[Message],
+    respondent: Respondent,
+    open_task_ids: &[TaskId],
+) -> Vec<Object> {
     let ui_message = |message: &Message| {
         let (role, parts, metadata) = match message.role.as_str() {
             "assistant" => {
-                let is_ended = message.task.is_none_or(|task| !open.contains(&task));
-                let mut built = Builder::default();
-                MessageEncoder::history(message.id(), respondent, &message.parts, is_ended)
-                    .iter()
-                    .for_each(|event| built.apply(event));
-                ("assistant", built.parts, built.metadata)
+                let is_ended = message
+                    .task
+                    .is_none_or(|task| !open_task_ids.contains(&task));
+                let mut builder = Builder::default();
+                for event in
+                    MessageEncoder::history(message.id(), respondent, &message.parts, is_ended)
+                {
+                    builder.apply(&event);
+                }
+                ("assistant", builder.parts, builder.metadata)
             }
             _ => (
                 if message.is_system() {
@@ -44,7 +54,8 @@ pub fn ui_messages(messages: &[Message], respondent: Respondent, open: &[TaskId]
     messages.iter().filter_map(ui_message).collect()
 }
 
-/// `raw` parts are left out: in a user's message they could only be forged calls and results.
+/// Formats a part of a user or system message. `raw` parts are omitted, because they could contain
+/// forged tool calls and results.
 fn sent_part(part: &Part) -> Option<Object> {
     match part.kind {
         PartKind::Text => {
@@ -55,26 +66,28 @@ fn sent_part(part: &Part) -> Option<Object> {
     }
 }
 
+/// Builds one assistant message from events, as the client does.
 #[derive(Default)]
 struct Builder {
     parts: Vec<Object>,
     metadata: Option<Json>,
-    /// The places of parts that later events change, by their sort and id.
+    /// The indexes of the parts that later events can change, by category (such as `text` or
+    /// `call`) and id.
     places: HashMap<(String, String), usize>,
 }
 
 impl Builder {
-    fn add(&mut self, sort: &str, id: &str, part: Object) {
+    fn add(&mut self, category: &str, id: &str, part: Object) {
         self.places
-            .insert((sort.into(), id.into()), self.parts.len());
+            .insert((category.into(), id.into()), self.parts.len());
         self.parts.push(part);
     }
 
-    fn place(&self, sort: &str, id: &str) -> Option<usize> {
-        self.places.get(&(sort.into(), id.into())).copied()
+    fn place(&self, category: &str, id: &str) -> Option<usize> {
+        self.places.get(&(category.into(), id.into())).copied()
     }
 
-    /// A folded text comes as one delta.
+    /// Applies an event. In stored output, each text arrives as a single delta.
     fn apply(&mut self, event: &Object) {
         let kind = event.kind();
         let id = event.text("id");
@@ -86,23 +99,23 @@ impl Builder {
                     .map(|later| merged(self.metadata.as_ref(), later))
                     .or(self.metadata.take())
             }
-            (sort @ ("text" | "reasoning"), "start") => {
-                let part = object! { "type": sort, "text": "", "state": "done", "id": (sort == "reasoning").then_some(&id) };
+            (category @ ("text" | "reasoning"), "start") => {
+                let part = object! { "type": category, "text": "", "state": "done", "id": (category == "reasoning").then_some(&id) };
                 self.add(
-                    sort,
+                    category,
                     &id,
                     part.or(event.only(&["providerMetadata", "citations"])),
                 );
             }
-            (sort @ ("text" | "reasoning"), "delta") => {
-                self.place(sort, &id)
-                    .into_iter()
-                    .for_each(|place| self.parts[place].set("text", &event.get("delta")));
+            (category @ ("text" | "reasoning"), "delta") => {
+                if let Some(index) = self.place(category, &id) {
+                    self.parts[index].set("text", &event.get("delta"));
+                }
             }
             ("tool", stage) => _ = self.apply_to_call(stage, event),
-            ("data", _) => match self.place(&kind, &id).filter(|_| event.has("id")) {
-                Some(place) => self.parts[place] = event.clone(),
-                None => self.add(&kind, &id, event.clone()),
+            ("data", _) => match self.place(&kind, &id) {
+                Some(index) if event.has("id") => self.parts[index] = event.clone(),
+                _ => self.add(&kind, &id, event.clone()),
             },
             ("source", "url" | "document") | ("reasoning", "file") | ("steering", "message") => {
                 self.parts.push(event.clone())
@@ -125,12 +138,12 @@ impl Builder {
             }
         }
 
-        let place = if stage == "approval-response" {
+        let index = if stage == "approval-response" {
             self.place("approval", &approval_id)
         } else {
             self.place("call", &call)
         }?;
-        let part = &mut self.parts[place];
+        let part = &mut self.parts[index];
         let approval = part.object("approval");
         match stage {
             "approval-request" => {
@@ -139,7 +152,7 @@ impl Builder {
                     approval.or(event.only(&["signature", "isAutomatic", "inputSchemaInput"]));
                 part.update(object! { "state": "approval-requested", "approval": approval });
                 self.places
-                    .insert(("approval".into(), approval_id.into()), place);
+                    .insert(("approval".into(), approval_id.into()), index);
             }
             "approval-response" => {
                 part.update(object! { "state": "approval-responded", "approval": event.only(&["approved", "reason"]).or(approval) });
@@ -188,17 +201,20 @@ fn tool_part(available: &Object) -> Object {
         .or(available.only(&["toolCallId", "providerExecuted", "title", "toolMetadata"]))
 }
 
-/// Merges objects at every depth.
+/// Merges two JSON values recursively. Where they conflict, `later` wins.
 fn merged(earlier: Option<&Json>, later: &Json) -> Json {
-    let (Some(Ok(earlier)), Ok(later_fields)) =
+    let (Some(Ok(mut fields)), Ok(later_fields)) =
         (earlier.map(Json::parse::<Object>), later.parse::<Object>())
     else {
         return later.clone();
     };
-    Json::of(&later_fields.fields().fold(earlier, |all, (name, value)| {
-        let value = merged(all.get(name), value);
-        all.with_nullable(name, Some(&value))
-    }))
+
+    for (name, value) in later_fields.fields() {
+        let value = merged(fields.get(name), value);
+        fields = fields.with_nullable(name, Some(&value));
+    }
+
+    Json::of(&fields)
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! The UI message stream of Vercel's AI SDK, which `useChat` reads.
+//! The UI message stream protocol of Vercel's AI SDK, which the `useChat` hook uses.
 //!
 //! # Layout
-//! * [`request`]: what the client posts; `client_copy`: the parts that the client has already
-//! * [`encoder`]: parts as events, with `calls` and `content`
-//! * [`messages`]: history, built from those events as the client would
-//! * [`decoder`]: the relay's request, and a server's events as parts; `prompt`: that request's
-//!   messages
+//! * [`request`] parses what the client posts, and `client_copy` tracks the parts that the client
+//!   already has.
+//! * [`encoder`] converts parts into events, with the help of `calls` and `content`.
+//! * [`messages`] builds the history from the same events, as a client would.
+//! * [`decoder`] lets `muster connect` call an AI SDK server, and converts that server's events
+//!   into parts. `prompt` prepares the messages for that call.
 
 mod calls;
 mod client_copy;
@@ -21,7 +22,7 @@ use super::object::Object;
 
 pub const AI_SDK: Protocol = Protocol("ai-sdk");
 
-/// The fields of a request that are no options.
+/// The request fields that Muster interprets. All other fields are passed to the worker as options.
 const REQUEST_FIELDS: &[&str] = &["id", "messages", "message", "messageId", "trigger"];
 const SUBMIT: &str = "submit-message";
 const REGENERATE: &str = "regenerate-message";

@@ -1,5 +1,7 @@
-//! The messages that the relay posts. A route makes a model's message of each step, so roles have
-//! to alternate by steps.
+//! Prepares the messages that `muster connect` posts to an AI SDK server.
+//!
+//! The server converts each step of an assistant message into a separate model message. Models
+//! require alternating roles, so the steps are adjusted too.
 
 use super::is_tool;
 use crate::doors::history::task_in;
@@ -7,12 +9,13 @@ use crate::doors::object::{Object, object};
 use crate::doors::relay::messages::{NO_ANSWER, alternating, text_item};
 use crate::tasks::record::questions::fingerprint;
 
-/// What a model gets of a step.
+/// The kinds of content that a model will receive from one step.
 #[derive(Default)]
 struct Step {
     has_output: bool,
     has_answer: bool,
-    /// Whether a message of tools follows the step.
+    /// Whether the step has tool results, which the server sends to the model as a separate
+    /// message.
     has_results: bool,
 }
 
@@ -26,21 +29,22 @@ fn said(role: &str, text: &str, id: String) -> Object {
 
 pub(super) fn for_model(messages: Vec<Object>) -> Vec<Object> {
     let messages: Vec<Object> = messages.into_iter().flat_map(split_at_steering).collect();
-    let runs: Vec<&[Object]> = messages
+    let groups: Vec<&[Object]> = messages
         .chunk_by(|message, next| is_answer(message) && is_answer(next))
         .collect();
-    let each = runs.iter().enumerate().filter_map(|(place, run)| {
-        let last = run.last()?.clone();
+    let merged = groups.iter().enumerate().filter_map(|(index, group)| {
+        let last = group.last()?.clone();
         Some(if is_answer(&last) {
-            last.with("parts", &steps_of(run, place + 1 < runs.len()))
+            last.with("parts", &steps_of(group, index + 1 < groups.len()))
         } else {
             last
         })
     });
-    alternating(each, said)
+    alternating(merged, said)
 }
 
-/// A page shows a steering message as data within the answer, which no model would get.
+/// Turns each steering message (a correction sent to a running task) into a user message. A page
+/// shows it as a data part inside the answer, and the server would not pass that to the model.
 fn split_at_steering(message: Object) -> Vec<Object> {
     if !is_answer(&message) {
         return vec![message];
@@ -76,7 +80,8 @@ fn split_at_steering(message: Object) -> Vec<Object> {
     split
 }
 
-/// The parts of answers that follow each other. A step begins only after results.
+/// Merges the parts of consecutive assistant messages. A new step starts only after tool results.
+/// `is_followed` says whether another message comes after them.
 fn steps_of(answers: &[Object], is_followed: bool) -> Vec<Object> {
     let mut parts = Vec::new();
     let mut step = Step::default();
@@ -107,11 +112,12 @@ fn steps_of(answers: &[Object], is_followed: bool) -> Vec<Object> {
     if is_followed && (step.has_results || !step.has_answer) {
         parts.push(text_item(NO_ANSWER));
     }
+
     parts
 }
 
-/// The id of a call that stands for a question is too long for OpenAI, and has a colon, which
-/// Anthropic refuses.
+/// Replaces the id of a call that represents a question. That id is too long for OpenAI, and
+/// contains a colon, which Anthropic rejects.
 fn shorten_question_id(tool: &mut Object) {
     let is_question =
         task_in(&tool.text("toolCallId")).is_some_and(|(_, rest)| rest.starts_with(':'));

@@ -1,4 +1,7 @@
-//! What `useChat` posts: a new message, or the assistant's last one with answers in its tool parts.
+//! Parses the request that the AI SDK's `useChat` hook posts.
+//!
+//! The request ends either with a new user message, or with the assistant's last message, whose
+//! tool parts then contain the user's answers.
 
 use std::collections::HashMap;
 
@@ -16,8 +19,8 @@ use crate::tasks::record::questions::{Answer, Question, QuestionKind};
 pub struct Request {
     pub conversation: String,
     pub action: Action,
-    /// The answer before a new message, if that answer has tool calls: the page may not have posted
-    /// their results yet.
+    /// The assistant message before a new user message, if it has tool calls. The page may not have
+    /// posted the results of those calls yet.
     pub previous: Option<Continuation>,
 }
 
@@ -26,13 +29,14 @@ pub enum Action {
     Continue(Continuation),
 }
 
-/// The assistant's message as the client has it.
+/// The client's copy of an assistant message that it wants to continue.
 pub struct Continuation {
     pub task: TaskId,
     pub options: Object,
     pub(super) parts: Vec<Object>,
-    /// The last tool part of each call, and of each approval.
+    /// The last tool part of each call, by call id.
     pub(super) calls: HashMap<String, Object>,
+    /// The approvals in those tool parts, by approval id.
     approvals: HashMap<String, Object>,
 }
 
@@ -49,21 +53,21 @@ impl Request {
         let conversation = body.required("id")?;
         let mut messages = body.list("messages")?;
         if messages.is_empty() {
-            // A page whose server kept the history sends only its last message.
+            // A page that relies on the server to store the history sends only its last message.
             messages.extend(body.optional::<Object>("message")?);
         }
 
         let trigger = body
             .optional("trigger")?
             .unwrap_or_else(|| SUBMIT.to_owned());
-        let named: Option<String> = body.optional("messageId")?;
+        let message_id: Option<String> = body.optional("messageId")?;
         let options = body.filter(|name| {
             !REQUEST_FIELDS.contains(&name) || name == "trigger" && trigger == REGENERATE
         });
         let is_continued = |message: &&Object| {
             trigger == SUBMIT
-                && named.is_some()
-                && message.string("id") == named
+                && message_id.is_some()
+                && message.string("id") == message_id
                 && message.text("role") == "assistant"
         };
 
@@ -72,22 +76,24 @@ impl Request {
             .rfind(is_continued)
             .or(messages.last())
             .ok_or_else(unknown_answer)?;
-        let previous = messages
-            .iter()
-            .nth_back(1)
-            .filter(|_| last.text("role") == "user");
-        let previous =
-            previous.and_then(|message| Continuation::read(message, Object::default()).ok());
-        let previous = previous.filter(|sent| !sent.calls.is_empty());
+        let previous = match messages.iter().nth_back(1) {
+            Some(message) if last.text("role") == "user" => {
+                Continuation::read(message, Object::default()).ok()
+            }
+            _ => None,
+        };
+        let previous = previous.filter(|continuation| !continuation.calls.is_empty());
+
         let action = match &*last.text("role") {
             "assistant" => Action::Continue(Continuation::read(last, options)?),
             "user" => {
-                let key = last
+                let idempotency_key = last
                     .string("id")
-                    .filter(|id| trigger == SUBMIT && named.is_none() && !id.is_empty());
-                let mut new = LastMessage::of(messages, AI_SDK.wrap(options), read_message)?;
-                new.request.key = key;
-                Action::Send(Box::new(new))
+                    .filter(|id| trigger == SUBMIT && message_id.is_none() && !id.is_empty());
+                let mut new_message =
+                    LastMessage::of(messages, AI_SDK.wrap(options), read_message)?;
+                new_message.request.key = idempotency_key;
+                Action::Send(Box::new(new_message))
             }
             _ => return Err(unknown_answer()),
         };
@@ -112,6 +118,7 @@ impl Continuation {
         let approvals = approvals
             .filter_map(|approval| Some((approval.string("id")?, approval)))
             .collect();
+
         Ok(Self {
             task,
             options,
@@ -123,8 +130,11 @@ impl Continuation {
 
     #[must_use]
     pub fn tool_answer(&self, question: &Question) -> Option<Answer> {
-        self.answer(question)
-            .filter(|_| question.kind == QuestionKind::Tool)
+        if question.kind == QuestionKind::Tool {
+            self.answer(question)
+        } else {
+            None
+        }
     }
 
     #[must_use]
@@ -150,10 +160,10 @@ impl Continuation {
     }
 }
 
-fn read_message(sent: &Object) -> Result<Message, Refusal> {
-    let role: String = sent.required("role")?;
+fn read_message(ui_message: &Object) -> Result<Message, Refusal> {
+    let role: String = ui_message.required("role")?;
     let mut parts = Vec::new();
-    for ui_part in sent.list("parts")? {
+    for ui_part in ui_message.list("parts")? {
         match &*ui_part.kind() {
             _ if role != "assistant" => parts.push(read_part(&ui_part)?),
             "step-start" => parts.push(Part::new(PartKind::Step)),
@@ -164,12 +174,12 @@ fn read_message(sent: &Object) -> Result<Message, Refusal> {
     }
 
     if parts.is_empty() {
-        parts.extend(sent.string("content").map(Part::of_text));
+        parts.extend(ui_message.string("content").map(Part::of_text));
     }
 
-    let extra = AI_SDK.wrap(sent.without(&["id", "role", "parts", "content"]));
+    let extra = AI_SDK.wrap(ui_message.without(&["id", "role", "parts", "content"]));
     Ok(Message {
-        id: sent.optional("id")?,
+        id: ui_message.optional("id")?,
         role,
         parts,
         extra,
@@ -177,65 +187,66 @@ fn read_message(sent: &Object) -> Result<Message, Refusal> {
     })
 }
 
-fn read_text(kind: PartKind, sent: &Object) -> Result<Part, Refusal> {
-    let part = Part::new(kind).with_text(sent.required::<String>("text")?);
-    Ok(AI_SDK.with_extra(part, sent.without(&["type", "text", "state"])))
+fn read_text(kind: PartKind, ui_part: &Object) -> Result<Part, Refusal> {
+    let part = Part::new(kind).with_text(ui_part.required::<String>("text")?);
+    Ok(AI_SDK.with_extra(part, ui_part.without(&["type", "text", "state"])))
 }
 
-/// Reads what has the same form in a message and in a stream.
-pub(super) fn read_part(sent: &Object) -> Result<Part, Refusal> {
-    let kind: String = sent.required("type")?;
+/// Parses a part that has the same format in a message and in a stream.
+pub(super) fn read_part(ui_part: &Object) -> Result<Part, Refusal> {
+    let kind: String = ui_part.required("type")?;
     if let Some(name) = kind.strip_prefix("data-") {
-        let part =
-            data_part(name, &sent.json("data")).with_some("id", sent.optional::<String>("id")?);
-        let part = part.with_some("transient", sent.optional::<bool>("transient")?);
-        return Ok(AI_SDK.with_extra(part, sent.without(&["type", "data", "id", "transient"])));
+        let part = data_part(name, &ui_part.json("data"))
+            .with_some("id", ui_part.optional::<String>("id")?);
+        let part = part.with_some("transient", ui_part.optional::<bool>("transient")?);
+        return Ok(AI_SDK.with_extra(part, ui_part.without(&["type", "data", "id", "transient"])));
     }
 
     match kind.as_str() {
-        "text" => read_text(PartKind::Text, sent),
+        "text" => read_text(PartKind::Text, ui_part),
         "file" => {
             let part = file_part(
-                &sent.required::<String>("url")?,
-                sent.optional("mediaType")?,
-                sent.optional("filename")?,
+                &ui_part.required::<String>("url")?,
+                ui_part.optional("mediaType")?,
+                ui_part.optional("filename")?,
             );
             Ok(AI_SDK.with_extra(
                 part,
-                sent.without(&["type", "url", "mediaType", "filename"]),
+                ui_part.without(&["type", "url", "mediaType", "filename"]),
             ))
         }
-        _ => Ok(AI_SDK.raw(sent)),
+        _ => Ok(AI_SDK.raw(ui_part)),
     }
 }
 
-/// A call and its result. A call without a result is left out, since models refuse such a history.
-fn read_tool(sent: &Object) -> Vec<Part> {
-    let id = sent.text("toolCallId");
+/// Parses a tool part into a call and its result. A call without a result is omitted, because
+/// models reject such a history.
+fn read_tool(ui_part: &Object) -> Vec<Part> {
+    let id = ui_part.text("toolCallId");
     let result = Part::new(PartKind::ToolResult).with("call", &id);
-    let result = match &*sent.text("state") {
-        "output-available" => result.with("output", &sent.json("output")),
-        "output-error" => result.with("error", &sent.text("errorText")),
+    let result = match &*ui_part.text("state") {
+        "output-available" => result.with("output", &ui_part.json("output")),
+        "output-error" => result.with("error", &ui_part.text("errorText")),
         "output-denied" => result.with("denied", &true),
         _ => return Vec::new(),
     };
 
-    let kind = sent.kind();
+    let kind = ui_part.kind();
     let name = kind
         .strip_prefix("tool-")
-        .map_or_else(|| sent.text("toolName"), Into::into);
+        .map_or_else(|| ui_part.text("toolName"), Into::into);
     let call = Part::new(PartKind::ToolCall)
         .with("id", &id)
         .with("name", &name)
         .with("done", &true);
 
-    let extra = sent
+    let extra = ui_part
         .only(&["providerExecuted", "title", "toolMetadata"])
-        .with("providerMetadata", &sent.get("callProviderMetadata"))
+        .with("providerMetadata", &ui_part.get("callProviderMetadata"))
         .with("dynamic", &(kind == "dynamic-tool").then_some(true));
     vec![
         AI_SDK.with_extra(
-            call.with_text(sent.get("input").map_or("{}", Json::as_str)),
+            call.with_text(ui_part.get("input").map_or("{}", Json::as_str)),
             extra,
         ),
         result,

@@ -1,12 +1,18 @@
-//! The arguments of a tool whose target has declared the schema of its input.
+//! Maps between an MCP tool's arguments and a task's input, for a target that has declared an input
+//! schema.
+//!
+//! Every tool also has the standard arguments `text`, `conversation` and `task_id`. If the input is
+//! an object whose fields do not conflict with them, its fields become arguments of the tool.
+//! Otherwise, the whole input is nested in the argument `input`.
 
 use crate::base::json::Json;
 use crate::doors::object::{Object, object};
 
-/// The argument that holds an input whose fields cannot be the tool's own.
+/// The argument that holds the input when the input's fields cannot be top-level arguments.
 const NESTED: &str = "input";
 const OF_DOOR: [&str; 2] = ["conversation", "task_id"];
 
+/// The JSON Schema of a target's input.
 pub(super) struct TypedInput(Object);
 
 impl TypedInput {
@@ -18,7 +24,8 @@ impl TypedInput {
         self.0.string("description")
     }
 
-    /// Whether the input is an object whose fields can stand beside the door's arguments.
+    /// Returns whether the input is an object whose fields do not conflict with the standard
+    /// arguments.
     fn is_flat(&self) -> bool {
         let fields = self.0.object("properties");
         let fits_text = !fields.has("text") || fields.object("text").text("type") == "string";
@@ -28,16 +35,17 @@ impl TypedInput {
             && !OF_DOOR.iter().any(|name| fields.has(name))
     }
 
-    /// The tool's schema, with those of the door's arguments that the input does not describe
-    /// itself.
-    pub fn schema_with(&self, of_door: Object) -> Object {
+    /// Returns the tool's schema: the input schema, plus the standard arguments that it does not
+    /// define.
+    pub fn schema_with(&self, standard_arguments: Object) -> Object {
         if self.is_flat() {
-            let mut schema = self
-                .0
-                .clone()
-                .with("properties", &self.0.object("properties").or(of_door));
-            // Beside `task_id`, `text` answers a question. A client that only waits must be able to
-            // omit it.
+            let mut schema = self.0.clone().with(
+                "properties",
+                &self.0.object("properties").or(standard_arguments),
+            );
+
+            // In a call with `task_id`, `text` answers a question. A client that only wants to wait
+            // for the task must be able to omit `text`.
             if let Ok(mut required) = schema.json("required").parse::<Vec<String>>() {
                 required.retain(|name| name != "text");
                 schema.set("required", &required);
@@ -45,20 +53,21 @@ impl TypedInput {
             return schema;
         }
 
-        // References begin at the root.
-        let of_root = ["$schema", "$defs", "definitions"];
-        let fields = of_door.with(NESTED, &self.0.without(&of_root));
+        // `$ref` paths start at the root of a schema, so the definitions must stay at the root.
+        let root_keywords = ["$schema", "$defs", "definitions"];
+        let fields = standard_arguments.with(NESTED, &self.0.without(&root_keywords));
         let mut schema = object! { "type": "object", "properties": fields, "required": [NESTED] };
-        schema.update(self.0.only(&of_root));
+        schema.update(self.0.only(&root_keywords));
         schema
     }
 
-    /// The input among a call's arguments.
-    pub fn input_in(&self, sent: &Object) -> Json {
+    /// Extracts the task's input from the arguments of a tool call.
+    pub fn input_in(&self, arguments: &Object) -> Json {
         if !self.is_flat() {
-            return sent.json(NESTED);
+            return arguments.json(NESTED);
         }
+
         let has_text = self.0.object("properties").has("text");
-        Json::of(&sent.filter(|name| !OF_DOOR.contains(&name) && (has_text || name != "text")))
+        Json::of(&arguments.filter(|name| !OF_DOOR.contains(&name) && (has_text || name != "text")))
     }
 }

@@ -1,4 +1,5 @@
-//! Asks a model server for a completion of the history, and reads its chunks as parts.
+//! Lets `muster connect` forward a task to a Chat Completions server. It requests a completion of
+//! the conversation's history, and converts the streamed chunks into parts.
 
 use std::collections::HashSet;
 
@@ -16,8 +17,8 @@ use crate::streams::part::{Part, PartKind};
 
 /// The fields in which servers send reasoning. vLLM and Ollama use the second.
 const REASONING: [&str; 2] = ["reasoning_content", "reasoning"];
-/// The finish reasons of an answer that its server has dropped. Servers have as many words for a
-/// good end.
+/// The finish reasons that mean that the server aborted the answer. Only the bad reasons are
+/// listed, because servers use many different words for success.
 const DROPPED: &[&str] = &[
     "abort",
     "aborted",
@@ -30,12 +31,12 @@ const DROPPED: &[&str] = &[
 ];
 
 #[must_use]
-pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
-    let history = claimed.messages();
-    let of_responses = settings::of_client(claimed);
+pub fn exchange(relayed: &Claimed, model: &str) -> Exchange {
+    let history = relayed.messages();
+    let responses_options = settings::of_client(relayed);
     let messages = instructed(
-        messages::write(&history, claimed, false),
-        of_responses.string("instructions"),
+        messages::write(&history, relayed, false),
+        responses_options.string("instructions"),
     );
 
     let body = object! { "model": model, "messages": messages, "stream": true, "stream_options": object! { "include_usage": true } };
@@ -48,13 +49,14 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
         ..ChunkDecoder::default()
     };
     (
-        body.or(chat_options(claimed))
-            .or(settings::to_chat(&of_responses)),
+        body.or(chat_options(relayed))
+            .or(settings::to_chat(&responses_options)),
         Box::new(decoder),
     )
 }
 
-/// Puts a Responses client's instructions in front. Chat templates take one system message.
+/// Puts the `instructions` of a Responses API client at the start of the messages. They are merged
+/// with an existing system message, because chat templates accept only one.
 fn instructed(mut messages: Vec<Object>, instructions: Option<String>) -> Vec<Object> {
     let Some(text) = instructions.filter(|text| !text.is_empty()) else {
         return messages;
@@ -72,18 +74,20 @@ fn instructed(mut messages: Vec<Object>, instructions: Option<String>) -> Vec<Ob
     messages
 }
 
-/// The settings and tools of a client of this protocol, or the tools of a page.
-pub(in crate::doors) fn chat_options(claimed: &Claimed) -> Object {
-    options(claimed).or(page_tools(claimed))
+/// Returns the options and tools of a Chat Completions client, or else the tools of an AG-UI
+/// client.
+pub(in crate::doors) fn chat_options(relayed: &Claimed) -> Object {
+    options(relayed).or(page_tools(relayed))
 }
 
-/// An end user's tools are only those that the page runs. A server would run the others, such as a
-/// search or an MCP server.
-fn options(claimed: &Claimed) -> Object {
-    let options = claimed.options(OPENAI, REQUEST_FIELDS);
-    if !claimed.is_of_end_user {
+/// Returns the client's options. An end user may declare only tools that the client runs. Other
+/// tools, such as a search or an MCP server, would run on the server.
+fn options(relayed: &Claimed) -> Object {
+    let options = relayed.options(OPENAI, REQUEST_FIELDS);
+    if !relayed.is_of_end_user {
         return options;
     }
+
     let mut tools = options.objects("tools");
     tools.retain(|tool| matches!(&*tool.kind(), "function" | "custom"));
     options
@@ -98,10 +102,10 @@ pub(in crate::doors) fn refusal(text: &str) -> Part {
     )
 }
 
-/// The tools of an AG-UI client, as a request's `tools`.
-fn page_tools(claimed: &Claimed) -> Object {
+/// Converts the tools of an AG-UI client into the `tools` option.
+fn page_tools(relayed: &Claimed) -> Object {
     let as_function = |tool: &Object| object! { "type": "function", "function": tool.only(&["name", "description", "parameters"]) };
-    let tools: Vec<Object> = claimed
+    let tools: Vec<Object> = relayed
         .options(AG_UI, &[])
         .objects("tools")
         .iter()
@@ -112,8 +116,10 @@ fn page_tools(claimed: &Claimed) -> Object {
 
 struct Call {
     index: Option<usize>,
+    /// The id that the server sent.
     sent_id: Option<String>,
-    /// Unique in the history. Some servers send no id, or the same in each reply.
+    /// An id that is unique in the history. Some servers send no id, or the same id in every
+    /// response.
     id: String,
     arguments: String,
 }
@@ -122,17 +128,17 @@ struct Call {
 struct ChunkDecoder {
     calls: Vec<Call>,
     used_ids: HashSet<String>,
-    /// `finish_reason` and `usage`.
+    /// The response's `finish_reason` and `usage`.
     summary: Object,
-    /// The deltas' unknown fields and the log probabilities. Between the tokens they would split
-    /// the text.
+    /// Images, log probabilities and unknown delta fields. They are written at the end, because
+    /// parts between the tokens would split the text.
     others: Vec<Part>,
     has_refused: bool,
 }
 
 impl ChunkDecoder {
     fn choice(&mut self, choice: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
-        // A server that cannot stream sends a whole message.
+        // A server that cannot stream sends a complete `message` instead of a `delta`.
         let delta: Object = choice
             .optional("delta")?
             .or(choice.optional("message")?)
@@ -155,19 +161,21 @@ impl ChunkDecoder {
                 .map(|item| item.text("text"))
                 .collect(),
         };
-        parts.extend((!text.is_empty()).then(|| Part::of_text(text)));
+        if !text.is_empty() {
+            parts.push(Part::of_text(text));
+        }
 
-        let mut refused = delta.text(REFUSAL).into_owned();
-        refused.extend(
+        let mut refusal_text = delta.text(REFUSAL).into_owned();
+        refusal_text.extend(
             delta
                 .objects("content")
                 .iter()
                 .map(|item| item.text(REFUSAL)),
         );
 
-        if !refused.is_empty() {
+        if !refusal_text.is_empty() {
             self.has_refused = true;
-            parts.push(refusal(&refused));
+            parts.push(refusal(&refusal_text));
         }
 
         for call in delta.list("tool_calls")? {
@@ -214,35 +222,37 @@ impl ChunkDecoder {
 
     fn call(&mut self, delta: &Object) -> Result<Part, Refusal> {
         let index = delta.optional("index")?;
-        let sent_id = delta.optional::<String>("id")?.filter(|id| !id.is_empty());
+        let server_id = delta.optional::<String>("id")?.filter(|id| !id.is_empty());
         let function: Object = delta.optional("function")?.unwrap_or_default();
         let name = function
             .optional::<String>("name")?
             .filter(|name| !name.is_empty());
 
         // Some servers give every call the index 0.
-        let is_meant = |call: &Call| {
-            call.index == index && (sent_id.is_none() || name.is_none() || call.sent_id == sent_id)
+        let is_same_call = |call: &Call| {
+            call.index == index
+                && (server_id.is_none() || name.is_none() || call.sent_id == server_id)
         };
-        let place = self
+        let position = self
             .calls
             .iter()
-            .rposition(is_meant)
+            .rposition(is_same_call)
             .unwrap_or(self.calls.len());
-        if place == self.calls.len() {
-            let id = messages::unused_id(sent_id.clone(), &mut self.used_ids);
+
+        if position == self.calls.len() {
+            let id = messages::unused_id(server_id.clone(), &mut self.used_ids);
             self.calls.push(Call {
                 index,
-                sent_id,
+                sent_id: server_id,
                 id,
                 arguments: String::new(),
             });
         }
 
         let arguments = function.get("arguments").map(as_text).unwrap_or_default();
-        self.calls[place].arguments.push_str(&arguments);
+        self.calls[position].arguments.push_str(&arguments);
         let part = Part::new(PartKind::ToolCall)
-            .with("id", &self.calls[place].id)
+            .with("id", &self.calls[position].id)
             .with_some("name", name);
         let part = part.with_text(arguments);
         Ok(OPENAI.with_extra(part, delta.without(&["index", "id", "type", "function"])))
@@ -254,14 +264,18 @@ impl Decoder for ChunkDecoder {
         self.summary.update(event.only(&["usage"]));
         let choices = event.list("choices")?;
 
-        // After `event: error`, some servers send the error without a field around it.
-        let bare = event
-            .get("message")
-            .filter(|_| !event.has("choices") && !event.has("type"));
+        // After `event: error`, some servers send the error object without wrapping it in an
+        // `error` field.
+        let is_bare_error = !event.has("choices") && !event.has("type");
+        let bare_error = if is_bare_error {
+            event.get("message")
+        } else {
+            None
+        };
         if let Some(error) = event
             .get("error")
             .or_else(|| choices.first()?.get("error"))
-            .or(bare)
+            .or(bare_error)
         {
             let failure =
                 Failure::of_model(&Object::of(Some(error)), Failure::reported(error).message);
@@ -275,10 +289,10 @@ impl Decoder for ChunkDecoder {
             ));
         }
 
-        choices
-            .first()
-            .map(|choice| self.choice(choice, parts))
-            .transpose()?;
+        if let Some(choice) = choices.first() {
+            self.choice(choice, parts)?;
+        }
+
         Ok(None)
     }
 
@@ -307,7 +321,8 @@ impl Decoder for ChunkDecoder {
                 .map(|summary| OPENAI.raw(&summary)),
         );
 
-        // A limit or a filter may have cut the calls short.
+        // A token limit or a content filter may have truncated the calls, so the client is not
+        // asked to run them.
         if self.calls.is_empty() || early_end.is_some() {
             return Some(Outcome::Completed(None));
         }

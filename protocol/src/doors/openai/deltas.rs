@@ -1,17 +1,17 @@
-//! Joins the deltas of a stream into the fields of one message.
+//! Merges the deltas of a Chat Completions stream into the fields of one message.
 
 use std::collections::BTreeMap;
 
 use crate::base::json::Json;
 use crate::doors::object::Object;
 
-/// The lists whose blocks come in pieces: LiteLLM's and OpenRouter's. A signature is valid only for
-/// a whole block.
+/// The reasoning lists of LiteLLM and OpenRouter, whose blocks arrive in pieces. The pieces must be
+/// merged, because a signature is valid only for a complete block.
 const BLOCKS: &[&str] = &["thinking_blocks", "reasoning_details"];
-/// The fields of a block that grow from piece to piece.
+/// The fields of a block whose text is spread over its pieces.
 const TEXTS: &[&str] = &["thinking", "text", "summary"];
 
-/// The fields of many deltas: strings and lists are appended, and other values replaced.
+/// The merged fields of many deltas. Strings and lists are appended, and other values are replaced.
 #[derive(Default)]
 pub(super) struct Joined {
     strings: BTreeMap<String, String>,
@@ -39,15 +39,17 @@ impl Joined {
     }
 
     pub fn into_object(mut self) -> Object {
-        self.strings
-            .iter()
-            .for_each(|(name, text)| self.others.set(name, text));
+        for (name, text) in &self.strings {
+            self.others.set(name, text);
+        }
+
         for (name, mut list) in self.lists {
             if BLOCKS.contains(&name.as_str()) {
                 list = list.chunk_by(is_continued_by).map(whole_block).collect();
             }
             self.others.set(&name, &list);
         }
+
         self.others
     }
 }
@@ -63,11 +65,13 @@ fn whole_block(pieces: &[Json]) -> Json {
     if let [only] = pieces {
         return only.clone();
     }
+
     let mut texts = Joined::default();
     let mut block = Object::default();
     for piece in pieces.iter().map(|piece| Object::of(Some(piece))) {
         texts.add(&piece.only(TEXTS));
         block.update(piece.without(TEXTS));
     }
+
     Json::of(&texts.into_object().or(block))
 }

@@ -1,5 +1,9 @@
-//! Writes parts as the chunks of a completion, or as a whole one. The worker's own calls are left
-//! out, or the client would run them.
+//! Sends a task's output to a Chat Completions client, either as a stream of chunks or as one
+//! completion.
+//!
+//! The tool calls that the worker runs itself are omitted, because the client would try to run
+//! them. A task can span several completions: each one ends when the task asks the client a
+//! question.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -31,17 +35,19 @@ pub struct CompletionEncoder {
     /// The fields that every chunk has.
     head: Object,
     wants_usage: bool,
-    /// Earlier replies of this task have had the parts up to this seq.
+    /// The sequence number of the last part that an earlier completion of this task has delivered.
     after_seq: u64,
+    /// The number of bytes sent of each part, by sequence number.
     sent: HashMap<u64, usize>,
     has_content: bool,
-    /// The text that the client has of each artifact of a relayed A2A server.
+    /// The text that has been sent of each artifact, for a task that was relayed to an A2A server.
     artifacts: HashMap<String, String>,
-    /// What a relayed server has said at its end: `finish_reason` and `usage`.
+    /// The `finish_reason` and `usage` to report. A relayed model server provides its own.
     summary: Object,
 }
 
-/// A chunk's choice with a token. Most chunks have this form, so it is serialised in one pass.
+/// The choice in a chunk that carries a token. Most chunks are of this kind, so it has a type that
+/// serializes in one pass.
 #[derive(Serialize)]
 struct Token<'a> {
     index: u8,
@@ -51,17 +57,17 @@ struct Token<'a> {
 
 impl CompletionEncoder {
     #[must_use]
-    pub fn new(request: &Request, task: TaskId, after_seq: u64, now: Timestamp) -> Self {
+    pub fn new(request: &Request, task_id: TaskId, after_seq: u64, now: Timestamp) -> Self {
         let id = if after_seq == 0 {
-            format!("chatcmpl-{task}")
+            format!("chatcmpl-{task_id}")
         } else {
-            format!("chatcmpl-{task}-{after_seq}")
+            format!("chatcmpl-{task_id}-{after_seq}")
         };
-        let head = object! { "id": id, "object": "chat.completion.chunk", "created": now.unix_ms() / 1_000, "model": request.model };
+        let common_fields = object! { "id": id, "object": "chat.completion.chunk", "created": now.unix_ms() / 1_000, "model": request.model };
         let wants_usage = request.wants_usage || !request.is_streamed;
         Self {
-            task,
-            head,
+            task: task_id,
+            head: common_fields,
             wants_usage,
             after_seq,
             sent: HashMap::new(),
@@ -72,9 +78,9 @@ impl CompletionEncoder {
     }
 
     fn chunk(&self, choice: Object) -> Object {
-        let usual =
+        let defaults =
             object! { "index": 0, "delta": Object::default() }.with_nullable("finish_reason", None);
-        self.head.clone().with("choices", &[choice.or(usual)])
+        self.head.clone().with("choices", &[choice.or(defaults)])
     }
 
     fn token(&mut self, field: &str, text: &str, events: &mut Vec<Object>) {
@@ -92,19 +98,20 @@ impl CompletionEncoder {
     }
 
     fn text(&mut self, part: &Part, delta: &str, events: &mut Vec<Object>) {
-        // The answer continues after a reply that ended early.
+        // More text means that the answer has continued, so the earlier finish reason no longer
+        // applies.
         if !delta.is_empty() && self.summary.has("finish_reason") {
             self.summary = self.summary.only(&["usage"]);
         }
 
         if let Some((artifact, replaces)) = artifact_of(part) {
-            let had = self.artifacts.entry(artifact).or_default();
-            // Text cannot be taken back. But an artifact's last version is often the end of its
-            // draft.
-            if replaces && delta == part.text() && had.ends_with(delta) {
+            let sent_text = self.artifacts.entry(artifact).or_default();
+            // This protocol cannot retract text. However, the final version of an artifact often
+            // just repeats the end of its draft, and can then be skipped.
+            if replaces && delta == part.text() && sent_text.ends_with(delta) {
                 return;
             }
-            had.push_str(delta);
+            sent_text.push_str(delta);
         }
 
         self.token(
@@ -114,8 +121,8 @@ impl CompletionEncoder {
         );
     }
 
-    /// The reply's citations from other protocols. They share one chunk, because clients keep only
-    /// the last list.
+    /// Returns the citations that came from other protocols. They are sent in one chunk, because
+    /// clients keep only the last list.
     fn annotations(&self, parts: &[Part]) -> Vec<Object> {
         let mut annotations = Vec::new();
         let mut text_start = 0;
@@ -158,7 +165,8 @@ impl CompletionEncoder {
         }
     }
 
-    /// The reply to a client that does not stream, or the error's body.
+    /// Returns the completion for a client that does not stream, or the error body if the task
+    /// failed.
     pub fn whole(self, output: Output) -> Result<Object, Object> {
         let mut completion = self.head.clone().with("object", "chat.completion");
         let mut message = Joined::default();
@@ -169,10 +177,10 @@ impl CompletionEncoder {
                 return Err(chunk);
             }
             completion.update(chunk.only(&["usage"]));
-            for part in chunk.objects("choices") {
-                message.add(&part.object("delta"));
-                logprobs.add(&part.object("logprobs"));
-                choice.update(part.only(&["finish_reason"]));
+            for chunk_choice in chunk.objects("choices") {
+                message.add(&chunk_choice.object("delta"));
+                logprobs.add(&chunk_choice.object("logprobs"));
+                choice.update(chunk_choice.only(&["finish_reason"]));
             }
         }
 
@@ -187,6 +195,7 @@ impl CompletionEncoder {
         let message = message
             .with("tool_calls", &Some(calls).filter(|calls| !calls.is_empty()))
             .or(without_text);
+
         Ok(completion.with(
             "choices",
             &[choice
@@ -199,8 +208,8 @@ impl CompletionEncoder {
 impl Encoder for CompletionEncoder {
     const ENDS_WITH_DONE: bool = true;
 
-    /// A relayed model server states the usage of each reply. For other workers, the last reply has
-    /// the task's meters.
+    /// A relayed model server reports the usage of each completion. For other workers, the last
+    /// completion reports the task's usage meters.
     fn needs_usage(&self, parts: &[Part]) -> bool {
         self.wants_usage
             && !parts
@@ -217,7 +226,9 @@ impl Encoder for CompletionEncoder {
 
     fn begin(&mut self, parts: &[Part], _: bool, events: &mut Vec<Object>) {
         events.push(self.chunk(object! { "delta": object! { "role": "assistant" } }));
-        parts.iter().for_each(|part| self.part(part, events));
+        for part in parts {
+            self.part(part, events);
+        }
     }
 
     fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
@@ -231,15 +242,12 @@ impl Encoder for CompletionEncoder {
             PartKind::Reasoning => {
                 let delta = delta();
                 let is_renamed = OPENAI.extra(part).text("field") == "reasoning";
-                self.token(
-                    if is_renamed {
-                        "reasoning"
-                    } else {
-                        "reasoning_content"
-                    },
-                    delta,
-                    events,
-                );
+                let field = if is_renamed {
+                    "reasoning"
+                } else {
+                    "reasoning_content"
+                };
+                self.token(field, delta, events);
             }
             PartKind::Data
                 if !self.has_content && part.string("name").as_deref() == Some("output") =>
@@ -266,12 +274,13 @@ impl Encoder for CompletionEncoder {
     }
 
     fn restart(&mut self, _: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
-        if !discarded
+        let discards_sent_text = discarded
             .iter()
-            .any(|part| part.is_answer_text() && self.sent.contains_key(&seq_of(part)))
-        {
+            .any(|part| part.is_answer_text() && self.sent.contains_key(&seq_of(part)));
+        if !discards_sent_text {
             return Flow::Continue;
         }
+
         let message = "the worker stopped partway through its answer, and this protocol \
             cannot retract streamed text. Discard the partial answer and send the request again";
         events.push(error("server_error", "stream_restarted", message, None));
@@ -283,12 +292,12 @@ impl Encoder for CompletionEncoder {
     fn wait(&mut self, parts: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow {
         let open_ids: HashSet<&str> = open.iter().map(|question| &*question.id).collect();
         let mut calls = Vec::new();
-        for asked in asked_calls(parts)
+        for client_call in asked_calls(parts)
             .iter()
-            .filter(|asked| open_ids.contains(&*asked.question))
+            .filter(|client_call| open_ids.contains(&*client_call.question))
         {
             calls.push(
-                write_call(asked.call, &call_id(self.task, asked.index))
+                write_call(client_call.call, &call_id(self.task, client_call.index))
                     .with("index", &calls.len()),
             );
         }
@@ -298,38 +307,28 @@ impl Encoder for CompletionEncoder {
                 .iter()
                 .map(|call| self.chunk(object! { "delta": object! { "tool_calls": [call] } })),
         );
+
         if calls.is_empty() {
-            self.token(
-                "content",
-                &format!(
-                    "{}{}",
-                    if self.has_content { "\n\n" } else { "" },
-                    prompts(open, parts)
-                ),
-                events,
-            );
+            // The protocol has no way to ask a question, so the question is appended as text.
+            let separator = if self.has_content { "\n\n" } else { "" };
+            let text = format!("{}{}", separator, prompts(open, parts));
+            self.token("content", &text, events);
+            self.finish("stop", parts, events);
+        } else {
+            self.finish("tool_calls", parts, events);
         }
 
-        self.finish(
-            if calls.is_empty() {
-                "stop"
-            } else {
-                "tool_calls"
-            },
-            parts,
-            events,
-        );
         Flow::End
     }
 
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         if ending.status == TaskStatus::Completed {
-            let usual = EarlyEnd::of_parts(parts).map_or("stop", EarlyEnd::finish_reason);
+            let default_reason = EarlyEnd::of_parts(parts).map_or("stop", EarlyEnd::finish_reason);
             return self.finish(
                 self.summary
                     .string("finish_reason")
                     .as_deref()
-                    .unwrap_or(usual),
+                    .unwrap_or(default_reason),
                 parts,
                 events,
             );

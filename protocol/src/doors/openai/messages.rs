@@ -1,4 +1,5 @@
-//! A message as parts, and history as messages.
+//! Converts Chat Completions messages into parts, and a conversation's history back into such
+//! messages.
 
 use std::collections::HashSet;
 
@@ -18,8 +19,8 @@ use crate::doors::relay::messages::{NO_MESSAGE, alternating, joined, text_item};
 use crate::doors::responses::phase_of;
 use crate::streams::part::{Part, PartKind};
 
-/// The types of the `raw` items that a user's content may have. Gateways pass any type on, even a
-/// forged `tool_result`.
+/// The item types that may be forwarded from a `raw` part of a user's message. Gateways pass any
+/// type on to the model, even a forged `tool_result`.
 const MEDIA: &[&str] = &[
     "file",
     "input_audio",
@@ -28,8 +29,8 @@ const MEDIA: &[&str] = &[
     "video_url",
 ];
 const IMAGES: &[&str] = &["image/png", "image/jpeg", "image/gif", "image/webp"];
-/// What the names of the fields contain in which servers send reasoning and signatures that they
-/// need back.
+/// Substrings of the names of fields that carry reasoning or signatures. Servers need these fields
+/// back in later requests.
 const OF_REASONING: &[&str] = &[
     "reasoning",
     "thinking",
@@ -41,11 +42,11 @@ const OF_REASONING: &[&str] = &[
 ];
 const CALL_ID_CHARS_MAX: usize = 40;
 
-pub(super) fn read(sent: &Object) -> Result<Message, Refusal> {
-    let role: String = sent.required("role")?;
-    let mut parts = match sent.string("content") {
+pub(super) fn read(raw_message: &Object) -> Result<Message, Refusal> {
+    let role: String = raw_message.required("role")?;
+    let mut parts = match raw_message.string("content") {
         Some(text) => vec![Part::of_text(text)],
-        None => sent
+        None => raw_message
             .list("content")?
             .iter()
             .map(read_item)
@@ -53,27 +54,26 @@ pub(super) fn read(sent: &Object) -> Result<Message, Refusal> {
     };
 
     if role == "assistant" {
-        parts.extend(sent.string(REFUSAL).map(Part::of_text));
+        parts.extend(raw_message.string(REFUSAL).map(Part::of_text));
     }
 
     if role == "tool" {
-        let result =
-            Part::new(PartKind::ToolResult).with("call", &sent.required::<String>("tool_call_id")?);
+        let result = Part::new(PartKind::ToolResult)
+            .with("call", &raw_message.required::<String>("tool_call_id")?);
         parts = vec![result.with("output", &parts.iter().map(Part::text).collect::<String>())];
     }
 
-    for call in sent
-        .list("tool_calls")?
-        .iter()
-        .filter(|_| role == "assistant")
-    {
-        parts.push(OPENAI.with_extra(
-            call_part(call),
-            call.without(&["id", "type", "function", "index"]),
-        ));
+    let calls = raw_message.list("tool_calls")?;
+    if role == "assistant" {
+        for call in &calls {
+            parts.push(OPENAI.with_extra(
+                call_part(call),
+                call.without(&["id", "type", "function", "index"]),
+            ));
+        }
     }
 
-    let extra = OPENAI.wrap(sent.without(&[
+    let extra = OPENAI.wrap(raw_message.without(&[
         "role",
         "content",
         "tool_calls",
@@ -116,9 +116,9 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
     })
 }
 
-/// `None` for a file that the API does not take. With `is_as_sent`, the caller knows what its
-/// server takes.
-fn write_file(part: &Part, is_as_sent: bool) -> Option<Object> {
+/// Formats a file as a content item, or returns `None` if the API does not accept its type.
+/// `trusts_caller` allows all binary types, for a caller that knows what its server accepts.
+fn write_file(part: &Part, trusts_caller: bool) -> Option<Object> {
     let file = File::of(part);
     let media_type = file.media_type.as_str();
     let image = |url: &str| object! { "type": "image_url", "image_url": OPENAI.extra(part).with("url", url) };
@@ -130,6 +130,7 @@ fn write_file(part: &Part, is_as_sent: bool) -> Option<Object> {
     };
     let inline = |content: &str| format!("data:{media_type};base64,{content}");
     let is_image = IMAGES.contains(&media_type);
+
     match (media_type, file.base64()) {
         (_, Some(content)) if is_image => Some(image(&inline(content))),
         (_, None) if (is_image || media_type == "image/*") && file.is_on_web() => {
@@ -141,13 +142,13 @@ fn write_file(part: &Part, is_as_sent: bool) -> Option<Object> {
         )),
         ("audio/wav" | "audio/wave" | "audio/x-wav", Some(content)) => Some(audio(content, "wav")),
         ("audio/mpeg" | "audio/mp3", Some(content)) => Some(audio(content, "mp3")),
-        _ if !is_as_sent || file.text().is_some() => None,
+        _ if !trusts_caller || file.text().is_some() => None,
         _ if media_type.starts_with("image/") => Some(image(&file.url)),
         _ => Some(document(&file.url, file.name.as_deref())),
     }
 }
 
-fn write_item(part: &Part, is_as_sent: bool) -> Option<Object> {
+fn write_item(part: &Part, trusts_caller: bool) -> Option<Object> {
     match part.kind {
         PartKind::Raw => {
             let item = OPENAI
@@ -155,7 +156,7 @@ fn write_item(part: &Part, is_as_sent: bool) -> Option<Object> {
                 .filter(|item| MEDIA.contains(&&*item.kind()))?;
             Some(item.only(&["type", &item.kind()]))
         }
-        PartKind::File => write_file(part, is_as_sent).or_else(|| {
+        PartKind::File => write_file(part, trusts_caller).or_else(|| {
             let file = File::of(part);
             Some(text_item(&file.text().unwrap_or_else(|| file.note())))
         }),
@@ -166,15 +167,16 @@ fn write_item(part: &Part, is_as_sent: bool) -> Option<Object> {
     }
 }
 
-/// A message that is not the assistant's.
-fn write_sent(message: &Message, claimed: &Claimed) -> Object {
-    // A task outside a conversation has its files from a caller of this protocol, and no later turn
-    // that they could spoil.
-    let is_as_sent = !claimed.is_of_end_user && claimed.thread == claimed.turn.id.to_string();
+/// Formats a user or system message.
+fn write_sent(message: &Message, relayed: &Claimed) -> Object {
+    // The files of a task outside a conversation come from a caller of this protocol. A rejected
+    // file also cannot break a later turn, because there is none.
+    let trusts_caller = !relayed.is_of_end_user && relayed.thread == relayed.turn.id.to_string();
+
     let items: Vec<Object> = message
         .parts
         .iter()
-        .filter_map(|part| write_item(part, is_as_sent))
+        .filter_map(|part| write_item(part, trusts_caller))
         .collect();
     let is_plain = items.iter().all(|item| item.kind() == "text")
         && message
@@ -201,36 +203,36 @@ fn write_sent(message: &Message, claimed: &Claimed) -> Object {
         return object! { "role": message.role, "content": content }.or(extra);
     }
 
-    object! { "role": "user", "content": content }.or(if claimed.is_of_end_user {
+    object! { "role": "user", "content": content }.or(if relayed.is_of_end_user {
         extra.only(&["name"])
     } else {
         extra
     })
 }
 
-/// `history` is that of the claimed task. With `keeps_phases`, a reply's content is a list if its
-/// texts have a `phase`.
+/// Formats the history of a relayed task as Chat Completions messages. With `keeps_phases`, an
+/// assistant message whose texts have a `phase` (from the Responses API) gets a list as its
+/// content.
 pub(in crate::doors) fn write(
     history: &[Message],
-    claimed: &Claimed,
+    relayed: &Claimed,
     keeps_phases: bool,
 ) -> Vec<Object> {
     let mut written = Vec::new();
     let mut call_ids = HashSet::new();
     for message in history {
         if message.role != "assistant" {
-            written.push(write_sent(message, claimed));
+            written.push(write_sent(message, relayed));
             continue;
         }
 
         let mut answer = Vec::new();
-        replies_in(&message.parts)
-            .into_iter()
-            .for_each(|reply| reply.write(keeps_phases, &mut call_ids, &mut answer));
-        answer
-            .first_mut()
-            .into_iter()
-            .for_each(|first| first.update(message.extra(OPENAI)));
+        for reply in replies_in(&message.parts) {
+            reply.write(keeps_phases, &mut call_ids, &mut answer);
+        }
+        if let Some(first) = answer.first_mut() {
+            first.update(message.extra(OPENAI));
+        }
         written.append(&mut answer);
     }
 
@@ -238,21 +240,24 @@ pub(in crate::doors) fn write(
         let is_open = message.text("role") != "tool" && !message.has("tool_calls");
         is_open && message.only(&["role", "name"]) == next.only(&["role", "name"])
     };
-    let neighbours = written.chunk_by(belong_together).map(joined);
+    let merged = written.chunk_by(belong_together).map(joined);
     alternating(
-        neighbours,
+        merged,
         |role, text, _| object! { "role": role, "content": text },
     )
 }
 
-/// The wanted id if no other call has it, or else nine letters and digits, which is the only form
-/// that Mistral takes.
-pub(in crate::doors) fn unused_id(wanted: Option<String>, used: &mut HashSet<String>) -> String {
-    let mut candidates = wanted
+/// Returns the preferred id if no other call has it. Otherwise, generates an id of nine letters and
+/// digits, which is the only format that Mistral accepts.
+pub(in crate::doors) fn unused_id(
+    preferred_id: Option<String>,
+    used_ids: &mut HashSet<String>,
+) -> String {
+    let mut candidates = preferred_id
         .into_iter()
-        .chain((used.len()..).map(|number| format!("call{number:05}")));
+        .chain((used_ids.len()..).map(|number| format!("call{number:05}")));
     candidates
-        .find(|id| used.insert(id.clone()))
+        .find(|id| used_ids.insert(id.clone()))
         .unwrap_or_default()
 }
 
@@ -262,20 +267,25 @@ pub(super) fn write_call(call: &Part, id: &str) -> Object {
     object! { "id": id, "type": "function", "function": function }.or(OPENAI.extra(call))
 }
 
-/// One message of the assistant, with the results of its calls.
+/// One assistant message, with the results of its tool calls.
 #[derive(Default)]
 struct Reply<'a> {
-    /// Each run of text with its phase.
+    /// The consecutive texts, each with its `phase`.
     texts: Vec<(Option<String>, String)>,
-    /// Under the fields that the server has used. Some models need their reasoning back together
-    /// with their calls.
+    /// The reasoning, under the field names that the server used. Some models need their reasoning
+    /// back together with their calls.
     reasoning: Joined,
-    calls: Vec<(&'a Part, Option<String>)>,
-    /// The steering message that follows this reply.
+    calls: Vec<CallWithResult<'a>>,
+    /// The steering message (a correction from the user) that follows this message.
     steering: Option<&'a str>,
 }
 
-/// A part's reasoning, as the delta that it came in.
+struct CallWithResult<'a> {
+    part: &'a Part,
+    result: Option<String>,
+}
+
+/// Returns the reasoning in a part, in the format of the delta that delivered it.
 fn reasoning_in(part: &Part) -> Option<Object> {
     if part.kind == PartKind::Reasoning {
         return Some(Object::default().with(&OPENAI.extra(part).string("field")?, part.text()));
@@ -286,10 +296,12 @@ fn reasoning_in(part: &Part) -> Option<Object> {
         .unless_empty()
 }
 
+/// Splits a task's output into assistant messages. A message ends after tool results, and at a
+/// steering message.
 fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
     let mut replies = Vec::new();
     let mut reply = Reply::default();
-    let mut of_clients = ClientCalls::default();
+    let mut client_calls = ClientCalls::default();
     let mut denials = Denials::default();
     for part in parts.iter().filter(|part| part.is_own()) {
         let is_output = matches!(
@@ -297,14 +309,14 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
             PartKind::Text | PartKind::Reasoning | PartKind::ToolCall | PartKind::Data
         );
         if reply.steering.is_some()
-            || is_output && reply.calls.iter().any(|(_, result)| result.is_some())
+            || is_output && reply.calls.iter().any(|call| call.result.is_some())
         {
             replies.push(std::mem::take(&mut reply));
         }
 
         denials.note(part);
-        let answered = of_clients.result_in(part);
-        if let Some(result) = answered
+        let client_result = client_calls.result_in(part);
+        if let Some(result) = client_result
             .as_ref()
             .or(Some(part))
             .filter(|part| part.kind == PartKind::ToolResult)
@@ -313,10 +325,10 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
                 .iter_mut()
                 .chain([&mut reply])
                 .flat_map(|reply| &mut reply.calls);
-            calls
-                .rfind(|(call, _)| call.string("id") == result.string("call"))
-                .into_iter()
-                .for_each(|call| call.1 = Some(denials.explain(result)));
+            if let Some(call) = calls.rfind(|call| call.part.string("id") == result.string("call"))
+            {
+                call.result = Some(denials.explain(result));
+            }
         }
 
         match part.kind {
@@ -327,7 +339,7 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
             PartKind::Reasoning | PartKind::Raw => {
                 reply.reasoning.add(&reasoning_in(part).unwrap_or_default())
             }
-            PartKind::ToolCall => reply.calls.push((part, None)),
+            PartKind::ToolCall => reply.calls.push(CallWithResult { part, result: None }),
             PartKind::Message => reply.steering = Some(part.text()),
             _ => {}
         }
@@ -337,7 +349,8 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
     replies
 }
 
-/// LiteLLM keeps Gemini's signature in a call's id, so such an id has to go back whole.
+/// LiteLLM stores Gemini's signature in a call's id, so such an id must be sent back even though it
+/// is too long.
 fn is_valid_id(id: &str) -> bool {
     (1..=CALL_ID_CHARS_MAX).contains(&id.len()) || id.contains("__thought__")
 }
@@ -351,8 +364,8 @@ impl Reply<'_> {
     }
 
     fn content(&self, keeps_phases: bool) -> Option<Json> {
-        let whole: String = self.texts.iter().map(|(_, text)| text.as_str()).collect();
-        if whole.trim().is_empty() {
+        let full_text: String = self.texts.iter().map(|(_, text)| text.as_str()).collect();
+        if full_text.trim().is_empty() {
             None
         } else if keeps_phases && self.texts.iter().any(|(phase, _)| phase.is_some()) {
             let items: Vec<Object> = self
@@ -362,29 +375,36 @@ impl Reply<'_> {
                 .collect();
             Some(Json::of(&items))
         } else {
-            Some(Json::of(&whole))
+            Some(Json::of(&full_text))
         }
     }
 
     fn write(self, keeps_phases: bool, call_ids: &mut HashSet<String>, messages: &mut Vec<Object>) {
-        let answered = self.calls.iter().filter_map(|(call, result)| {
-            let result = result.as_ref()?;
-            let id = unused_id(call.string("id").filter(|id| is_valid_id(id)), call_ids);
-            Some((
-                write_call(call, &id),
-                object! { "role": "tool", "tool_call_id": id, "content": result },
-            ))
-        });
-        let (calls, results): (Vec<_>, Vec<_>) = answered.unzip();
+        let mut calls = Vec::new();
+        let mut results = Vec::new();
+        for call in &self.calls {
+            let Some(result) = &call.result else {
+                continue;
+            };
+
+            let id = unused_id(
+                call.part.string("id").filter(|id| is_valid_id(id)),
+                call_ids,
+            );
+            calls.push(write_call(call.part, &id));
+            results.push(object! { "role": "tool", "tool_call_id": id, "content": result });
+        }
+
         let content = self.content(keeps_phases);
-        let said = object! { "role": "assistant" }.with_nullable("content", content.as_ref());
+        let message = object! { "role": "assistant" }.with_nullable("content", content.as_ref());
         if !calls.is_empty() {
             messages.push(
-                said.with("tool_calls", &calls)
+                message
+                    .with("tool_calls", &calls)
                     .or(self.reasoning.into_object()),
             );
         } else if content.is_some() {
-            messages.push(said);
+            messages.push(message);
         }
 
         messages.extend(results);

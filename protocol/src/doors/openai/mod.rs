@@ -1,10 +1,12 @@
-//! OpenAI's chat completions.
+//! OpenAI's Chat Completions API.
 //!
 //! # Layout
-//! * [`request`]: what a client posts; `rounds`: the calls that it runs; `messages`: a message in
-//!   both directions
-//! * [`encoder`]: parts as chunks, or as one completion; `deltas`: chunks as one message
-//! * [`decoder`]: the relay's request, and a model server's chunks as parts
+//! * [`request`] parses what a client posts. `client_calls` tracks the tool calls that the client
+//!   runs, and `messages` converts messages in both directions.
+//! * [`encoder`] converts parts into chunks, or into one completion. `deltas` merges chunks into
+//!   one message.
+//! * [`decoder`] lets `muster connect` call a model server, and converts that server's chunks into
+//!   parts.
 
 pub mod decoder;
 mod deltas;
@@ -28,12 +30,13 @@ const NO_SUCH_ROUTE: &str = "this route is not supported. Use /openai/v1/respons
 
 pub const OPENAI: Protocol = Protocol("openai");
 
-/// The fields of a request that are no options.
+/// The request fields that Muster interprets. All other fields are passed to the worker as options.
 const REQUEST_FIELDS: &[&str] = &["model", "messages", "stream", "stream_options", "n"];
-/// Marks a task's message as a copy of its context's last message, for a request that does not end
-/// with the user's.
+/// Marks a task's message as a copy of the last message in its context. A task always needs a
+/// message, so a request that does not end with a user message gets such a copy.
 const IN_CONTEXT: &str = "in_context";
-/// The field in which a model refuses. The part with that text names the field in its `extra`.
+/// The field in which a model explains that it refuses to answer. A part with such a text has this
+/// field name in its `extra`.
 const REFUSAL: &str = "refusal";
 
 pub(super) fn is_copy(message: &Message) -> bool {
@@ -48,8 +51,8 @@ pub(super) fn error(kind: &str, code: &str, message: &str, field: Option<&str>) 
     object! { "error": object! { "message": message, "type": kind, "code": code }.with_nullable("param", field.map(Json::of).as_ref()) }
 }
 
-/// Whether a task that did not complete has failed because a provider found its request invalid. A
-/// provider's 401 or 404 is about the worker's settings, which the client cannot correct.
+/// Returns whether a task failed because a model provider rejected its request as invalid. A 401 or
+/// 404 does not count, because it concerns the worker's settings, which the client cannot correct.
 #[must_use]
 pub fn is_rejection(ending: &Ending) -> bool {
     let status = Object::of(Some(&ending.document))
@@ -58,8 +61,8 @@ pub fn is_rejection(ending: &Ending) -> bool {
     matches!(status.as_str(), "400" | "413" | "422")
 }
 
-/// The body of the 400 for such a task. Clients act on the provider's code, such as
-/// `context_length_exceeded`.
+/// Builds the body of the 400 response for a task that a provider rejected. It includes the
+/// provider's code, such as `context_length_exceeded`, because clients act on that code.
 #[must_use]
 pub fn rejection(ending: &Ending) -> Object {
     let (kind, message) = failure(ending);
@@ -69,7 +72,7 @@ pub fn rejection(ending: &Ending) -> Object {
     error("invalid_request_error", &code, &message, param.as_deref())
 }
 
-/// The status and the body of a refusal.
+/// Returns the HTTP status and the body for an API error, in OpenAI's format.
 #[must_use]
 pub fn refused(refusal: &Refusal) -> (u16, Object) {
     let (status, kind) = match refusal.code.http_status() {

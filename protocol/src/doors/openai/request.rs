@@ -1,4 +1,5 @@
-//! A request for a completion: a new task, or the results that continue one.
+//! Parses a Chat Completions request. The request either starts a new task, or carries the tool
+//! results that a waiting task needs.
 
 use std::collections::HashMap;
 
@@ -16,8 +17,9 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::Task;
 use crate::tasks::record::questions::{Answer, QuestionKind};
 
-/// The field of a message's `extra` with the digest of a request that has files, since its task has
-/// references for them.
+/// The key in a message's `extra` that holds a digest of the original request. It is set for
+/// requests with files, because the task stores references instead of the files, and so cannot be
+/// compared with a later request.
 const SENT: &str = "sent";
 
 pub(in crate::doors) const ENDS_WRONGLY: &str =
@@ -62,87 +64,104 @@ impl Request {
             .take_while(|part| part.kind == PartKind::ToolResult)
     }
 
-    /// The task whose calls the last messages answer.
+    /// Returns the id of the task whose tool calls the last messages answer.
     #[must_use]
     pub fn continued(&self) -> Option<TaskId> {
         Some(read_call_id(self.last_results().next()?)?.0)
     }
 
-    /// Whether the request has another model than the task, or other messages than the task has had
-    /// and written.
+    /// Returns whether the request differs from the task that it continues, either in its `model`
+    /// or in its earlier messages. `is_trusted` is false for an end user.
     #[must_use]
     pub fn departs_from(&self, task: &Task, parts: &[Part], is_trusted: bool) -> bool {
         let TurnInput {
             context, message, ..
         } = TurnInput::of_task(task);
-        let mut had: Vec<Message> = context
+        let mut task_messages: Vec<Message> = context
             .and_then(|context| context.parse().ok())
             .unwrap_or_default();
         let message = message.and_then(|message| message.parse::<Message>().ok());
         let extra = Object::of(message.as_ref().and_then(|message| message.extra.as_ref()));
         let message = message.filter(|message| !is_copy(message));
-        had.extend(message.map(|message| Message {
+        task_messages.extend(message.map(|message| Message {
             role: "user".into(),
             ..message
         }));
 
-        let length = if is_trusted {
-            had.len()
+        let initial_count = if is_trusted {
+            task_messages.len()
         } else {
             self.messages
                 .iter()
                 .rposition(|message| message.role == "user")
-                .map_or(0, |place| place + 1)
+                .map_or(0, |index| index + 1)
         };
-        let Some((first, rounds)) = self.messages.split_at_checked(length) else {
+        let Some((initial_messages, later_messages)) =
+            self.messages.split_at_checked(initial_count)
+        else {
             return true;
         };
 
-        let begins_alike = match extra.object(SENT).string("digest") {
-            Some(digest) => digest == digest_of(first, is_trusted),
-            None => substance(first, is_trusted) == substance(&had, is_trusted),
+        let has_same_start = match extra.object(SENT).string("digest") {
+            Some(digest) => digest == digest_of(initial_messages, is_trusted),
+            None => {
+                substance(initial_messages, is_trusted) == substance(&task_messages, is_trusted)
+            }
         };
+
         !is_target_of(&self.model, task)
-            || !begins_alike
-            || !are_unchanged(rounds, task.id, parts, self.answers(task.id, parts).1)
+            || !has_same_start
+            || !are_unchanged(
+                later_messages,
+                task.id,
+                parts,
+                self.answers(task.id, parts).1,
+            )
     }
 
-    /// The request's results as answers, and the seq of the last wait that they answer. The reply
-    /// goes on after that seq.
+    /// Converts the request's tool results into answers. Also returns the sequence number of the
+    /// last `wait` part that they answer, after which the next completion starts.
     #[must_use]
-    pub fn answers(&self, task: TaskId, parts: &[Part]) -> (Vec<Answer>, u64) {
+    pub fn answers(&self, task_id: TaskId, parts: &[Part]) -> (Vec<Answer>, u64) {
         let results: HashMap<_, _> = self
             .last_results()
             .filter_map(|result| Some((read_call_id(result)?, result)))
             .collect();
-        let asked = parts.iter().flat_map(|part| {
+
+        let questions = parts.iter().flat_map(|part| {
             asked_in(part)
                 .into_iter()
                 .map(|question| (question, seq_of(part)))
         });
-        let given = asked.enumerate().filter_map(|(index, (question, seq))| {
-            let result = results
-                .get(&(task, index))
-                .filter(|_| question.kind == QuestionKind::Tool)?;
-            Some((answer(&question, &result_text(result)), seq))
-        });
-        let (answers, seqs): (Vec<_>, Vec<_>) = given.unzip();
-        (answers, seqs.last().copied().unwrap_or(0))
+        let mut answers = Vec::new();
+        let mut last_wait_seq = 0;
+        for (index, (question, wait_seq)) in questions.enumerate() {
+            if question.kind == QuestionKind::Tool
+                && let Some(result) = results.get(&(task_id, index))
+            {
+                answers.push(answer(&question, &result_text(result)));
+                last_wait_seq = wait_seq;
+            }
+        }
+
+        (answers, last_wait_seq)
     }
 
-    /// The request for a new task.
+    /// Builds the request for a new task.
     pub fn task(&self, is_trusted: bool) -> Result<TurnRequest, Refusal> {
-        let refused = || invalid("messages", ENDS_WRONGLY);
-        let (mut message, context) = turn_of(&self.messages, is_trusted).ok_or_else(refused)?;
+        let wrong_ending = || invalid("messages", ENDS_WRONGLY);
+        let (mut message, context) =
+            turn_of(&self.messages, is_trusted).ok_or_else(wrong_ending)?;
+
         if self
             .messages
             .iter()
             .flat_map(|message| &message.parts)
             .any(|part| part.kind == PartKind::File)
         {
-            let sent = object! { "digest": digest_of(&self.messages, is_trusted) };
+            let original_request = object! { "digest": digest_of(&self.messages, is_trusted) };
             message.extra = Some(Json::of(
-                &Object::of(message.extra.as_ref()).with(SENT, &sent),
+                &Object::of(message.extra.as_ref()).with(SENT, &original_request),
             ));
         }
 
@@ -157,8 +176,8 @@ pub(in crate::doors) fn is_target_of(model: &str, task: &Task) -> bool {
     }
 }
 
-/// A new task's message and context. An end user's context is not trusted, so their messages have
-/// to end with their own.
+/// Splits messages into a new task's message and its context. Returns `None` if an end user's
+/// messages do not end with a user message, because an end user's context is not trusted.
 pub(in crate::doors) fn turn_of(
     messages: &[Message],
     is_trusted: bool,
@@ -168,6 +187,11 @@ pub(in crate::doors) fn turn_of(
         return Some((last.clone(), earlier));
     }
 
+    if !is_trusted {
+        return None;
+    }
+
+    // A task needs a message, so it gets a marked copy of the last one.
     let text = last
         .parts
         .last()
@@ -178,16 +202,12 @@ pub(in crate::doors) fn turn_of(
     )];
 
     let extra = OPENAI.wrap(object! {}.with(IN_CONTEXT, &true));
-    is_trusted.then(|| {
-        (
-            Message {
-                parts,
-                extra,
-                ..Message::default()
-            },
-            messages,
-        )
-    })
+    let message = Message {
+        parts,
+        extra,
+        ..Message::default()
+    };
+    Some((message, messages))
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
-//! The calls that a client runs: their ids, and whether the client returns its earlier messages
-//! unchanged.
+//! Tracks the tool calls that a Chat Completions client runs for a task.
+//!
+//! The API is stateless, so the client returns the results in a new request that repeats all
+//! earlier messages. Each call id encodes the task, and this module checks that the repeated
+//! messages still match that task.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,13 +16,14 @@ use crate::doors::questions::{as_result, asked_in, own_call, result_text};
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{QuestionKind, fingerprint};
 
-/// `index` counts the task's questions. OpenAI takes ids of at most 40 characters.
+/// Builds a call id. `index` is the question's position among all of the task's questions. The task
+/// id is in base64 because OpenAI accepts ids of at most 40 characters.
 pub(super) fn call_id(task: TaskId, index: usize) -> String {
     format!("call_{}_{index}", URL_SAFE_NO_PAD.encode(task.as_bytes()))
 }
 
-/// The task and the index in the id of a call, or of a result's call. Earlier releases wrote the
-/// task as a UUID.
+/// Parses the task id and the question index from the call id of a call or a result. Earlier
+/// releases wrote the task id as a UUID.
 pub(super) fn read_call_id(part: &Part) -> Option<(TaskId, usize)> {
     let id = part.string("call").or_else(|| part.string("id"))?;
     let (task, index) = id.strip_prefix("call_")?.rsplit_once('_')?;
@@ -39,22 +43,23 @@ pub(super) struct AskedCall<'a> {
 }
 
 pub(super) fn asked_calls(parts: &[Part]) -> Vec<AskedCall<'_>> {
-    let all = parts.iter().filter(|part| part.kind == PartKind::ToolCall);
-    let mut by_id: HashMap<String, &Part> = all
+    let calls = parts.iter().filter(|part| part.kind == PartKind::ToolCall);
+    let mut by_id: HashMap<String, &Part> = calls
         .filter_map(|call| Some((call.string("id")?, call)))
         .collect();
-    let mut asked = Vec::new();
+    let mut client_calls = Vec::new();
     let mut index = 0;
     for part in parts {
-        // Of calls that share an id, a question means the last before it.
+        // If several calls share an id, a question refers to the last one before it.
         if part.kind == PartKind::ToolCall {
             by_id.insert(part.string("id").unwrap_or_default(), part);
         }
 
         for question in asked_in(part) {
-            let id = own_call(&question).filter(|_| question.kind == QuestionKind::Tool);
-            if let Some(call) = id.and_then(|id| by_id.get(id)).copied() {
-                asked.push(AskedCall {
+            if question.kind == QuestionKind::Tool
+                && let Some(call) = own_call(&question).and_then(|id| by_id.get(id)).copied()
+            {
+                client_calls.push(AskedCall {
                     index,
                     question: question.id,
                     call,
@@ -65,11 +70,11 @@ pub(super) fn asked_calls(parts: &[Part]) -> Vec<AskedCall<'_>> {
         }
     }
 
-    asked
+    client_calls
 }
 
-/// What a part tells a model. Clients write JSON anew, trim texts, and move fields such as
-/// `cache_control`.
+/// Returns a part's content in a normalized form for comparison. This is needed because clients
+/// reformat JSON, trim texts, and move fields such as `cache_control`.
 pub(in crate::doors) fn content_of(part: &Part) -> String {
     match part.kind {
         PartKind::File => part.string("url").unwrap_or_default(),
@@ -92,28 +97,30 @@ pub(in crate::doors) fn content_of(part: &Part) -> String {
     }
 }
 
-/// What a task keeps of the messages that begin it. Of an end user's context, that is the text of
-/// user and assistant.
+/// Returns the role and normalized content of each part that a task stores from its initial
+/// messages. From an end user's context, a task stores only the text of user and assistant
+/// messages.
 pub(super) fn substance(messages: &[Message], is_trusted: bool) -> Vec<(&str, String)> {
-    let mut kept = Vec::new();
-    for (place, message) in messages.iter().enumerate() {
+    let mut stored = Vec::new();
+    for (index, message) in messages.iter().enumerate() {
         let role = message.role.as_str();
-        let is_whole = is_trusted || place + 1 == messages.len();
-        let is_kept = |part: &&Part| {
-            is_whole || part.kind == PartKind::Text && matches!(role, "user" | "assistant")
+        let is_stored_fully = is_trusted || index + 1 == messages.len();
+        let is_stored = |part: &&Part| {
+            is_stored_fully || part.kind == PartKind::Text && matches!(role, "user" | "assistant")
         };
-        let contents = message.parts.iter().filter(is_kept).map(content_of);
-        kept.extend(
+        let contents = message.parts.iter().filter(is_stored).map(content_of);
+        stored.extend(
             contents
                 .filter(|content| !content.is_empty())
                 .map(|content| (role, content)),
         );
     }
 
-    kept
+    stored
 }
 
-/// A short form of the [`substance`], for a task whose input differs from what was sent.
+/// Returns a hash of the [`substance`]. It is used when a task's stored input differs from what the
+/// client sent.
 pub(in crate::doors) fn digest_of(messages: &[Message], is_trusted: bool) -> String {
     format!(
         "{:x}",
@@ -121,7 +128,7 @@ pub(in crate::doors) fn digest_of(messages: &[Message], is_trusted: bool) -> Str
     )
 }
 
-/// Without white space, which clients trim from each reply.
+/// Returns the answer text without whitespace, because clients trim each message.
 pub(in crate::doors) fn letters<'a>(parts: impl Iterator<Item = &'a Part>) -> String {
     parts
         .filter(|part| part.is_answer_text())
@@ -129,26 +136,26 @@ pub(in crate::doors) fn letters<'a>(parts: impl Iterator<Item = &'a Part>) -> St
         .collect()
 }
 
-/// Whether `rounds` are the task's replies up to the wait at `wait_seq`, with the results that the
-/// task has had so far.
+/// Returns whether `later_messages` match what the task has sent up to the `wait` part at
+/// `wait_seq`, and the results that the task has received so far.
 pub(super) fn are_unchanged(
-    rounds: &[Message],
-    task: TaskId,
+    later_messages: &[Message],
+    task_id: TaskId,
     parts: &[Part],
     wait_seq: u64,
 ) -> bool {
-    let sent = || rounds.iter().flat_map(|message| &message.parts);
-    let asked: Vec<_> = asked_calls(parts)
+    let request_parts = || later_messages.iter().flat_map(|message| &message.parts);
+    let client_calls: Vec<_> = asked_calls(parts)
         .into_iter()
-        .filter(|asked| asked.wait_seq <= wait_seq)
+        .filter(|requested| requested.wait_seq <= wait_seq)
         .collect();
 
-    let calls: BTreeSet<_> = asked
+    let calls: BTreeSet<_> = client_calls
         .iter()
-        .map(|asked| (Some((task, asked.index)), content_of(asked.call)))
+        .map(|requested| (Some((task_id, requested.index)), content_of(requested.call)))
         .collect();
-    let sent_calls = sent().filter(|part| part.kind == PartKind::ToolCall);
-    let has_calls = sent_calls
+    let sent_calls = request_parts().filter(|part| part.kind == PartKind::ToolCall);
+    let calls_match = sent_calls
         .map(|call| (read_call_id(call), content_of(call)))
         .collect::<BTreeSet<_>>()
         == calls;
@@ -157,28 +164,34 @@ pub(super) fn are_unchanged(
     let answers: HashMap<_, _> = answers
         .filter_map(|answer| Some((answer.string("question")?, answer)))
         .collect();
-    let results: HashMap<_, _> = asked
+    let results: HashMap<_, _> = client_calls
         .iter()
-        .filter_map(|asked| {
+        .filter_map(|requested| {
             Some((
-                Some((task, asked.index)),
-                as_result(answers.get(&asked.question)?, ""),
+                Some((task_id, requested.index)),
+                as_result(answers.get(&requested.question)?, ""),
             ))
         })
         .collect();
-    let has_results = sent()
+    let results_match = request_parts()
         .filter(|part| part.kind == PartKind::ToolResult)
         .all(|result| {
             results
                 .get(&read_call_id(result))
-                .is_none_or(|had| result_text(had) == result_text(result))
+                .is_none_or(|stored_result| result_text(stored_result) == result_text(result))
         });
 
-    // Many clients return only the calls. A reply may also have had text that followed its wait.
-    let text = letters(sent());
+    // Many clients return only the calls, without the text. A completion may also have included
+    // text that was written after its `wait` part.
+    let text = letters(request_parts());
     let before_wait = letters(parts.iter().filter(|part| seq_of(part) <= wait_seq));
-    let has_text = text.is_empty()
+    let text_matches = text.is_empty()
         || text.starts_with(&before_wait) && letters(parts.iter()).starts_with(&text);
 
-    rounds.iter().all(|message| message.role == "assistant") && has_calls && has_results && has_text
+    later_messages
+        .iter()
+        .all(|message| message.role == "assistant")
+        && calls_match
+        && results_match
+        && text_matches
 }

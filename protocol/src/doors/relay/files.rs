@@ -1,4 +1,5 @@
-//! A user's file: what it is, and the text that stands for it where a server would refuse it.
+//! Inspects a file that a user has attached. If a model server would reject the file,
+//! `muster connect` sends the file's text or a placeholder instead.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -13,22 +14,17 @@ const UNKNOWN: &str = "application/octet-stream";
 
 pub struct File {
     pub name: Option<String>,
-    /// In lower case, and without parameters.
+    /// The media type in lower case, without parameters.
     pub media_type: String,
     pub url: String,
     /// The part's media type with its parameters, which may name a charset.
     full_type: String,
 }
 
+/// Returns a media type in lower case and without parameters, and corrects `image/jpg`.
 fn essence(media_type: &str) -> String {
-    match media_type
-        .split([';', ','])
-        .next()
-        .unwrap_or_default()
-        .trim()
-        .to_ascii_lowercase()
-        .as_str()
-    {
+    let without_parameters = media_type.split([';', ',']).next().unwrap_or_default();
+    match without_parameters.trim().to_ascii_lowercase().as_str() {
         "" => UNKNOWN.into(),
         "image/jpg" => "image/jpeg".into(),
         other => other.into(),
@@ -42,10 +38,10 @@ impl File {
         let full_type = part.string("media_type").unwrap_or_default();
         let declared = essence(&full_type);
         let is_vague = declared == UNKNOWN || declared.contains('*');
-        let media_type = url
-            .strip_prefix("data:")
-            .filter(|_| is_vague)
-            .map_or(declared, essence);
+        let media_type = match url.strip_prefix("data:") {
+            Some(data_url) if is_vague => essence(data_url),
+            _ => declared,
+        };
 
         Self {
             name: part.string("name"),
@@ -66,7 +62,8 @@ impl File {
         scheme.eq_ignore_ascii_case("https") || scheme.eq_ignore_ascii_case("http")
     }
 
-    /// Takes line breaks, missing padding and the alphabet for URLs, as A2A's JSON does.
+    /// Decodes the content of a `data:` URL. The base64 may have line breaks, lack padding or use
+    /// the URL-safe alphabet, as A2A's JSON allows.
     fn content(&self) -> Option<Vec<u8>> {
         let (header, body) = self.url.strip_prefix("data:")?.split_once(',')?;
         let bytes = percent_decode_str(body);
@@ -84,27 +81,23 @@ impl File {
         STANDARD_NO_PAD.decode(digits.collect::<Vec<u8>>()).ok()
     }
 
-    /// The content of a text file, between two marks. The bytes decide, since browsers know few
-    /// types of text.
+    /// Returns the content of a text file between a header and a footer, or `None` for a binary
+    /// file. The content decides which it is, because browsers recognise few text formats.
     #[must_use]
     pub fn text(&self) -> Option<String> {
-        let content = self.content().filter(|_| self.media_type != PDF)?;
-        let in_url = self
-            .url
-            .strip_prefix("data:")?
-            .split_once(',')?
-            .0
-            .trim_end_matches(";base64");
+        if self.media_type == PDF {
+            return None;
+        }
 
-        let has_charset = self.full_type.to_ascii_lowercase().contains("charset");
-        let text = decode(
-            &content,
-            Some(if has_charset {
-                self.full_type.as_str()
-            } else {
-                in_url
-            }),
-        );
+        let content = self.content()?;
+        let (url_header, _) = self.url.strip_prefix("data:")?.split_once(',')?;
+        let type_with_charset = if self.full_type.to_ascii_lowercase().contains("charset") {
+            self.full_type.as_str()
+        } else {
+            url_header.trim_end_matches(";base64")
+        };
+        let text = decode(&content, Some(type_with_charset));
+
         let is_binary = text
             .bytes()
             .any(|byte| matches!(byte, 0x00..=0x08 | 0x0E..=0x1A));
@@ -122,11 +115,11 @@ impl File {
             .as_ref()
             .map(|name| format!(" {name}"))
             .unwrap_or_default();
-        let place = if self.is_on_web() {
+        let location = if self.is_on_web() {
             format!(" at {}", self.url)
         } else {
             String::new()
         };
-        format!("File{name} ({}){place}", self.media_type)
+        format!("File{name} ({}){location}", self.media_type)
     }
 }

@@ -1,7 +1,9 @@
-//! The history of a request, in a form that the strictest providers and chat templates take.
+//! Prepares a conversation's history for `muster connect`, so that even the strictest model
+//! providers and chat templates accept it.
 //!
-//! The user and the assistant alternate, beginning with the user. Each call has a result, and the
-//! assistant speaks after results. Where a stop or a failure has left a gap, a note fills it.
+//! The user and the assistant must alternate, beginning with the user. Each tool call needs a
+//! result, and an assistant message must follow the results. If a stopped or failed turn has left a
+//! gap, a placeholder fills the gap.
 
 use std::borrow::Cow;
 
@@ -19,32 +21,36 @@ use crate::tasks::record::TaskStatus;
 
 pub const NO_ANSWER: &str = "[No answer]";
 pub const NO_MESSAGE: &str = "[No message]";
-/// A longer text may be why its turn has failed. In characters, or for a file in bytes.
+/// A text above this length may be the reason why its turn failed. The length is in characters, or
+/// in bytes for a file.
 const HARMLESS_LENGTH_MAX: usize = 32 * 1024;
 
 impl Claimed {
+    /// Returns the whole conversation as messages. Unanswered tool calls of earlier turns get an
+    /// error result.
     pub(in crate::doors) fn messages(&self) -> Vec<Message> {
         let mut turns = self.earlier.clone();
         drop_suspect_content(&mut turns);
-        let all = turns
+
+        let all_messages = turns
             .into_iter()
             .chain([self.turn.clone()])
             .flat_map(Turn::into_messages);
-        let mut messages = join_results(all.filter(|message| !is_copy(message)).collect());
+        let mut messages = join_results(all_messages.filter(|message| !is_copy(message)).collect());
         messages.retain(|message| message.role != "tool");
 
         for message in &mut messages {
             if message.role == "assistant" && message.task != Some(self.turn.id) {
-                let fail = |call: String| {
+                let error_result = |call_id: String| {
                     Part::new(PartKind::ToolResult)
-                        .with("call", &call)
+                        .with("call", &call_id)
                         .with("error", "this tool call did not return a result")
                 };
-                let missing = open_calls(&message.parts).into_iter().map(fail);
+                let missing_results = open_calls(&message.parts).into_iter().map(error_result);
                 message.parts = numbered(
                     std::mem::take(&mut message.parts)
                         .into_iter()
-                        .chain(missing)
+                        .chain(missing_results)
                         .collect(),
                 );
             }
@@ -54,9 +60,12 @@ impl Claimed {
     }
 }
 
-/// No protocol tells which files a model takes, and one that it refuses would fail every later
-/// turn. So a file becomes text if the first turn with that file which was not stopped has failed.
-/// A long text is then cut.
+/// Removes content that may have caused a turn to fail, so that it does not also fail every later
+/// turn.
+///
+/// No protocol reports which files a model accepts. A turn is therefore suspect if it failed, or if
+/// it was stopped and the next turn that was not stopped failed. In a suspect turn, files are
+/// replaced with text, and long texts are shortened.
 fn drop_suspect_content(turns: &mut [Turn]) {
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {
@@ -67,22 +76,30 @@ fn drop_suspect_content(turns: &mut [Turn]) {
         }
 
         if has_failed {
-            // A server's snapshot of the messages would bring all of it back.
+            // An AG-UI message snapshot would restore the removed content.
             turn.parts.retain(|part| {
                 AG_UI
                     .event(part)
                     .is_none_or(|event| event.kind() != "MESSAGES_SNAPSHOT")
             });
 
-            let sent = turn.context.iter_mut().flatten().chain(&mut turn.message);
-            let sent = sent.filter(|message| message.role != "assistant");
-            sent.flat_map(|message| &mut message.parts)
-                .for_each(replace_file);
-            let sent = turn.context.iter_mut().flatten().chain(&mut turn.message);
-            let sent = sent.filter(|message| !message.is_system());
-            sent.flat_map(|message| &mut message.parts)
-                .chain(&mut turn.parts)
-                .for_each(cut_long_text);
+            for message in turn.context.iter_mut().flatten().chain(&mut turn.message) {
+                if message.role != "assistant" {
+                    for part in &mut message.parts {
+                        replace_file(part);
+                    }
+                }
+
+                if !message.is_system() {
+                    for part in &mut message.parts {
+                        cut_long_text(part);
+                    }
+                }
+            }
+
+            for part in &mut turn.parts {
+                cut_long_text(part);
+            }
         }
     }
 }
@@ -95,7 +112,7 @@ fn replace_file(part: &mut Part) {
                 .filter(|text| text.len() <= HARMLESS_LENGTH_MAX)
                 .unwrap_or_else(|| file.note())
         }
-        // These doors keep an attachment without a URL as a `raw` part.
+        // These protocol endpoints store an attachment that has no URL as a `raw` part.
         PartKind::Raw if matches!(part.string("protocol").as_deref(), Some("openai" | "ag-ui")) => {
             "[Attachment, not shown]".into()
         }
@@ -110,13 +127,14 @@ fn cut_long_text(part: &mut Part) {
         Cow::Borrowed(_) => None,
     };
     let cut_field = |field: &str| cut(&as_text(part.get(field)?));
+
     let shortened = match part.kind {
         PartKind::Text | PartKind::Message => {
             cut(part.text()).map(|text| part.clone().with_text(text))
         }
         PartKind::Data => cut_field("data").map(|text| part.clone().with("data", &text)),
-        // An agent's server may check an output against its tool's schema, which a cut one would
-        // not fit.
+        // A shortened result becomes an error, because an agent server may validate a tool's output
+        // against the tool's schema.
         PartKind::ToolResult | PartKind::Answer => {
             let field = if part.kind == PartKind::Answer {
                 "value"
@@ -136,69 +154,74 @@ fn cut_long_text(part: &mut Part) {
         }
         _ => None,
     };
+
     if let Some(shortened) = shortened {
         *part = shortened;
     }
 }
 
-/// Puts a note where a role is missing. `note` gets its role, its text, and an id that is the same
-/// in each request.
+/// Inserts placeholder messages so that the user and the assistant alternate.
+///
+/// `placeholder` builds such a message from its role, its text and an id. The id is the same in
+/// every request.
 pub fn alternating(
     messages: impl Iterator<Item = Object>,
-    note: impl Fn(&str, &str, String) -> Object,
+    placeholder: impl Fn(&str, &str, String) -> Object,
 ) -> Vec<Object> {
-    let mut listed = Vec::new();
+    let mut result = Vec::new();
     let mut last_role = String::new();
     for message in messages {
         let role = message.text("role").into_owned();
-        // AG-UI lists reasoning and sub-agents' output as messages too.
+        // AG-UI also lists reasoning and the output of sub-agents as messages. They are skipped
+        // here.
         if matches!(role.as_str(), "user" | "assistant" | "tool") && !message.has("subagentRunId") {
             let id = || format!("before-{}", message.text("id"));
             match (last_role.as_str(), role.as_str()) {
-                ("", "assistant") => listed.push(note("user", NO_MESSAGE, id())),
-                ("user" | "tool", "user") => listed.push(note("assistant", NO_ANSWER, id())),
+                ("", "assistant") => result.push(placeholder("user", NO_MESSAGE, id())),
+                ("user" | "tool", "user") => result.push(placeholder("assistant", NO_ANSWER, id())),
                 _ => {}
             }
             last_role = role;
         }
 
-        listed.push(message);
+        result.push(message);
     }
 
-    listed
+    result
 }
 
 pub fn text_item(text: &str) -> Object {
     object! { "type": "text", "text": text }
 }
 
-/// Neighbours of one role as one message, in OpenAI's form, which AG-UI shares.
-pub fn joined(neighbours: &[Object]) -> Object {
-    let all = neighbours
+/// Merges consecutive messages of the same role into one. The messages are in OpenAI's format,
+/// which AG-UI also uses.
+pub fn joined(messages: &[Object]) -> Object {
+    let merged = messages
         .iter()
         .cloned()
         .fold(Object::default(), |earlier, message| message.or(earlier));
-    if neighbours.len() == 1 {
-        return all;
+    if messages.len() == 1 {
+        return merged;
     }
 
-    if neighbours
+    if messages
         .iter()
         .all(|message| message.objects("content").is_empty())
     {
-        let texts = neighbours
+        let texts = messages
             .iter()
             .filter_map(|message| message.string("content"));
-        return all.with("content", &texts.collect::<Vec<_>>().join("\n\n"));
+        return merged.with("content", &texts.collect::<Vec<_>>().join("\n\n"));
     }
 
     let items = |message: &Object| match message.string("content") {
         Some(text) => vec![text_item(&text)],
         None => message.objects("content"),
     };
-    all.with(
+    merged.with(
         "content",
-        &neighbours.iter().flat_map(items).collect::<Vec<_>>(),
+        &messages.iter().flat_map(items).collect::<Vec<_>>(),
     )
 }
 

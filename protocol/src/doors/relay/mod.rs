@@ -1,9 +1,12 @@
-//! What the relay does for every protocol: it builds one request from a history, and reads the
-//! response as parts.
+//! The protocol-independent logic of the relay (`muster connect`).
+//!
+//! The relay is a worker that forwards each task to an existing server, such as a model server. It
+//! builds one request from the conversation's history, and converts the response into the parts of
+//! the task's output.
 //!
 //! # Layout
-//! * `messages`: a request's history; `files`: the files in it
-//! * [`response`]: the events of a response
+//! * `messages` prepares the history for a request, and `files` prepares the files in that history.
+//! * [`response`] splits a response into events.
 
 pub(super) mod files;
 pub(super) mod messages;
@@ -21,7 +24,7 @@ use crate::base::json::Json;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
 
-/// Options that servers are known to put in front of a model as instructions or history.
+/// The options that servers are known to pass to a model as instructions or history.
 const INSTRUCTIONS: &[&str] = &[
     "system",
     "systemPrompt",
@@ -33,7 +36,7 @@ const INSTRUCTIONS: &[&str] = &[
     "messages",
     "history",
 ];
-/// Options that say what a model's answer may cost, where the model is, and who pays.
+/// The options that determine the maximum cost of an answer, the model's address and who is billed.
 const OPERATORS_SETTINGS: &[&str] = &[
     "maxTokens",
     "maxOutputTokens",
@@ -42,8 +45,8 @@ const OPERATORS_SETTINGS: &[&str] = &[
     "baseUrl",
     "user",
 ];
-/// What an end user may set at a model's server by default. Unlike an agent's server, it obeys
-/// every field that it knows.
+/// The options that an end user may send to a model server by default. This is an allowlist because
+/// a model server, unlike an agent server, obeys every field that it knows.
 const OPEN_SETTINGS: &[&str] = &[
     "tools",
     "tool_choice",
@@ -56,9 +59,10 @@ const OPEN_SETTINGS: &[&str] = &[
     "presence_penalty",
     "frequency_penalty",
 ];
-/// Stands for the refusal of a provider that only names its filter.
+/// The text to show when a provider reports that its content filter stopped an answer, but sends no
+/// message.
 pub(super) const FILTERED: &str = "[A content filter has stopped this answer]";
-/// The finish reasons at a limit of tokens, which another try would reach too.
+/// The finish reasons that mean that a token limit was reached. A retry would reach the limit too.
 const AT_LIMIT: &[&str] = &[
     "length",
     "max_tokens",
@@ -66,7 +70,7 @@ const AT_LIMIT: &[&str] = &[
     "model_length",
     "model_context_window_exceeded",
 ];
-/// The finish reasons of content filters.
+/// The finish reasons that mean that a content filter stopped the answer.
 const OF_FILTERS: &[&str] = &[
     "content_filter",
     "content-filter",
@@ -76,7 +80,7 @@ const OF_FILTERS: &[&str] = &[
     "prohibited_content",
     "sensitive",
 ];
-/// The codes of the errors in a model's stream after which another try may succeed.
+/// The error codes in a model's stream after which a retry may succeed.
 const TRANSIENT: &[&str] = &[
     "overloaded_error",
     "rate_limit_error",
@@ -86,7 +90,7 @@ const TRANSIENT: &[&str] = &[
     "stream_interrupted",
     "stream_restarted",
 ];
-/// The codes and types of the errors in a model's stream that stand for the status 400.
+/// The error codes and types in a model's stream that are equivalent to HTTP status 400.
 const INVALID_REQUEST: &[&str] = &[
     "context_length_exceeded",
     "invalid_prompt",
@@ -95,34 +99,36 @@ const INVALID_REQUEST: &[&str] = &[
 /// OpenAI sends this code with the status 429, although waiting does not help.
 const NO_CREDIT: &str = "insufficient_quota";
 const ERROR_FIELD_BYTES_MAX: usize = 100;
-/// Within the server's limits for a question's id and for a chunk's content.
+/// These two limits are below Muster's limits for a question id and for the content of a chunk.
 const QUESTION_ID_CHARS_MAX: usize = 120;
 const JOINED_BYTES_MAX: usize = 32 * 1024;
 
-/// A claimed task.
+/// A task that the relay has claimed, with the history of its conversation.
 pub struct Claimed {
-    /// The turns before the task, oldest first.
+    /// The turns of the conversation before this task, oldest first.
     pub earlier: Vec<Turn>,
     /// The task's own turn, with the parts that earlier attempts have finished.
     pub turn: Turn,
-    /// The id of the conversation, or else of the task. A name would not do: two users may choose
-    /// the same.
+    /// The id of the conversation, or of the task if it is not in a conversation. The
+    /// conversation's name is not suitable, because two users can choose the same name.
     pub thread: String,
     pub attempt: u64,
     /// Whether the task's input comes from an end user, who may not instruct the model.
     pub is_of_end_user: bool,
-    /// The only options of an end user that reach the server, if the operator has named them.
+    /// The options that an end user may send to the server, if the operator has configured such a
+    /// list.
     pub end_user_fields: Option<Vec<String>>,
 }
 
 impl Claimed {
-    /// Whether the operator's list keeps an option from the server.
+    /// Returns whether the operator's allowlist blocks this option for the task's sender.
     pub(super) fn forbids(&self, option: &str) -> bool {
-        let lacks = |fields: &Vec<String>| fields.iter().all(|field| field != option);
-        self.is_of_end_user && self.end_user_fields.as_ref().is_some_and(lacks)
+        let omits_option = |fields: &Vec<String>| fields.iter().all(|field| field != option);
+        self.is_of_end_user && self.end_user_fields.as_ref().is_some_and(omits_option)
     }
 
-    /// The client's own fields for the request, without the fields that the relay sets.
+    /// Returns the client's options that may be passed to the server. `reserved` lists the fields
+    /// that the relay sets itself.
     pub(super) fn options(&self, protocol: Protocol, reserved: &[&str]) -> Object {
         let options = except(&protocol.fields_in(self.turn.options.as_ref()), reserved);
         if !self.is_of_end_user || self.end_user_fields.is_some() {
@@ -137,22 +143,22 @@ impl Claimed {
     /// Makes the ids of new questions unique within the task, since servers reuse ids.
     #[must_use]
     pub fn with_unique_ids(&self, mut questions: Vec<Question>) -> Vec<Question> {
-        let mut used: HashSet<String> = self
+        let mut used_ids: HashSet<String> = self
             .turn
             .parts
             .iter()
             .flat_map(asked_in)
             .map(|question| question.id)
             .collect();
-        used.insert(String::new());
+        used_ids.insert(String::new());
 
         for question in &mut questions {
-            let wanted: String = question.id.chars().take(QUESTION_ID_CHARS_MAX).collect();
-            let mut candidates = [wanted.clone()]
+            let base_id: String = question.id.chars().take(QUESTION_ID_CHARS_MAX).collect();
+            let mut candidates = [base_id.clone()]
                 .into_iter()
-                .chain((2..).map(|number| format!("{wanted}-{number}")));
+                .chain((2..).map(|number| format!("{base_id}-{number}")));
             question.id = candidates
-                .find(|id| used.insert(id.clone()))
+                .find(|id| used_ids.insert(id.clone()))
                 .unwrap_or_default();
         }
 
@@ -160,14 +166,15 @@ impl Claimed {
     }
 }
 
-/// What a response means for its task.
+/// What should happen to the task after the server's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Completed(Option<Json>),
+    /// The task has to wait for the answers to these questions.
     Asking(Vec<Question>),
-    /// The response has ended on the results of tools. Another request would let the model go on.
+    /// The response ended with tool results. Another request would let the model continue.
     AfterTools,
-    /// An A2A task cannot be followed, and has to be fetched.
+    /// The A2A server cannot stream its task, so the relay has to poll for it.
     NotStreamed,
     Failed(Failure),
 }
@@ -178,12 +185,13 @@ pub struct Failure {
     pub message: String,
     pub retry: bool,
     pub retry_in_ms: Option<u64>,
-    /// The server's HTTP status as `provider_status`, and the `code` and `param` of its error.
+    /// The server's HTTP status as `provider_status`, and the `code` and `param` fields of its
+    /// error.
     pub details: Object,
 }
 
 impl Failure {
-    /// A failure that ends the task.
+    /// Creates a failure that ends the task without a retry.
     pub fn lasting(kind: &str, message: impl Into<String>) -> Self {
         Self {
             kind: kind.into(),
@@ -194,7 +202,7 @@ impl Failure {
         }
     }
 
-    /// A failure that ends only the attempt.
+    /// Creates a failure that ends only this attempt, so that the task can run again.
     pub fn transient(message: impl Into<String>) -> Self {
         Self {
             retry: true,
@@ -202,7 +210,8 @@ impl Failure {
         }
     }
 
-    /// The server has ended its response in good form, but says that the answer is not whole.
+    /// Creates the failure for a response that ended properly, but whose finish reason says that
+    /// the answer is incomplete.
     pub(super) fn cut_short(finish_reason: &str) -> Self {
         Self::transient(format!(
             "the server ended its answer early, with the finish reason \"{finish_reason}\""
@@ -210,16 +219,17 @@ impl Failure {
     }
 
     #[must_use]
-    pub fn malformed(why: &str) -> Self {
+    pub fn malformed(reason: &str) -> Self {
         Self::lasting(
             "malformed_response",
             format!(
-                "the server's response does not follow the protocol selected with `--protocol`: {why}"
+                "the server's response does not follow the protocol selected with `--protocol`: {reason}"
             ),
         )
     }
 
-    /// The failure for an error that a server reports: a string, or an object with a `message`.
+    /// Creates the failure for an error that a server reports as a string, or as an object with a
+    /// `message`.
     pub(super) fn reported(error: &Json) -> Self {
         Self::lasting(
             "server_error",
@@ -229,14 +239,15 @@ impl Failure {
         )
     }
 
-    /// The failure for an error in a model's stream. Gateways put the provider's HTTP status into
-    /// its `code`.
+    /// Creates the failure for an error in a model's stream. Gateways put the provider's HTTP
+    /// status into the error's `code`.
     pub(super) fn of_model(error: &Object, message: String) -> Self {
         let kind = error.kind().into_owned();
         let code = error.get("code").map_or_else(|| kind.clone(), as_text);
         let is_invalid =
             INVALID_REQUEST.contains(&code.as_str()) || INVALID_REQUEST.contains(&kind.as_str());
         let status = code.parse::<u16>().ok().or(is_invalid.then_some(400));
+
         let failure = if TRANSIENT.contains(&code.as_str()) || status.is_some_and(is_transient) {
             Self::transient(message)
         } else {
@@ -267,15 +278,17 @@ impl Failure {
         Self::transient("the arguments of the model's tool call are incomplete JSON")
     }
 
-    /// The fields of `task.fail`.
+    /// Returns the fields for the `task.fail` request.
     #[must_use]
     pub fn fields(&self) -> Object {
         let error = object! { "type": self.kind, "message": self.message, "details": self.details.clone().unless_empty() };
         object! { "error": error, "retry": self.retry, "retry_in_ms": self.retry_in_ms }
     }
 
-    /// The failure for an HTTP status other than 2xx. `error` is that field of the body, and
-    /// `should_retry` is the header `x-should-retry`, which OpenAI's and Anthropic's clients obey.
+    /// Creates the failure for an HTTP status other than 2xx.
+    ///
+    /// `error` is the `error` field of the response body. `should_retry` is the value of the header
+    /// `x-should-retry`, which OpenAI's and Anthropic's clients obey.
     #[must_use]
     pub fn of_status(
         status: u16,
@@ -299,21 +312,22 @@ const fn is_transient(status: u16) -> bool {
     matches!(status, 408 | 429 | 500..=599)
 }
 
-/// Reads one protocol's events as parts.
+/// Converts the events of one protocol into the parts of a task's output.
 pub trait Decoder: Send {
-    /// Whether the request asks for events.
+    /// Returns whether the request asks for a stream of events.
     fn is_streamed(&self) -> bool {
         true
     }
 
-    /// Returns the outcome if this event is the last.
+    /// Decodes one event into `parts`. Returns the outcome if the event ends the response.
     fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal>;
 
-    /// The response has ended, with `data: [DONE]` or without. Returns `None` if the response was
-    /// cut short.
+    /// Handles the end of the response. `is_done` says whether it ended with `data: [DONE]`.
+    /// Returns `None` if the response is incomplete.
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome>;
 
-    /// Returns the usage that is not in a part yet. A provider also bills a response that fails.
+    /// Returns the token usage that has not been written to a part yet. Providers also bill for
+    /// responses that fail.
     fn take_usage(&mut self) -> Option<Part> {
         None
     }
@@ -322,11 +336,12 @@ pub trait Decoder: Send {
 /// The body of a request, and the decoder for its response.
 pub type Exchange = (Object, Box<dyn Decoder>);
 
-pub(super) fn tool_question(call: &str) -> Question {
+/// Builds the question that asks the client to run a tool call.
+pub(super) fn tool_question(call_id: &str) -> Question {
     Question {
         kind: QuestionKind::Tool,
-        call: Some(call.to_owned()),
-        ..Question::input(call.to_owned(), None)
+        call: Some(call_id.to_owned()),
+        ..Question::input(call_id.to_owned(), None)
     }
 }
 
@@ -346,8 +361,8 @@ impl EarlyEnd {
         }
     }
 
-    /// Reads the finish reason in a task's own output, in either protocol that has one. A reason
-    /// does not count if the answer continued after it.
+    /// Finds the finish reason in a task's own output, in the format of OpenAI or the AI SDK. A
+    /// reason is ignored if more text follows it.
     pub fn of_parts(parts: &[Part]) -> Option<Self> {
         let after_last_text = parts.iter().rev().take_while(|part| !part.is_answer_text());
         after_last_text
@@ -361,7 +376,7 @@ impl EarlyEnd {
             })
     }
 
-    /// The `finish_reason` of chat completions.
+    /// Returns the equivalent `finish_reason` of OpenAI's chat completions.
     pub const fn finish_reason(self) -> &'static str {
         match self {
             Self::TokenLimit => "length",
@@ -370,8 +385,8 @@ impl EarlyEnd {
     }
 }
 
-/// Gemini adds its own word to a finish reason, as in
-/// `function_call_filter: MALFORMED_FUNCTION_CALL`.
+/// Returns whether a finish reason is in the list `known`. Each colon-separated word is checked,
+/// because Gemini sends reasons such as `function_call_filter: MALFORMED_FUNCTION_CALL`.
 pub(super) fn is_among(finish_reason: &str, known: &[&str]) -> bool {
     finish_reason.split(':').any(|word| {
         known
@@ -380,16 +395,16 @@ pub(super) fn is_among(finish_reason: &str, known: &[&str]) -> bool {
     })
 }
 
-/// Joins the deltas of each part, and returns the fields of the chunks.
+/// Merges consecutive deltas of the same part, and returns the stream chunks to send to Muster.
 #[must_use]
 pub fn chunks(parts: impl IntoIterator<Item = Part>) -> Vec<Object> {
-    let mut joined: Vec<Part> = Vec::new();
+    let mut merged: Vec<Part> = Vec::new();
     for part in parts {
-        match joined.last_mut() {
+        match merged.last_mut() {
             Some(last) if last.is_continued_by(&part) && last.text().len() < JOINED_BYTES_MAX => {
                 last.extend(part)
             }
-            _ => joined.push(part),
+            _ => merged.push(part),
         }
     }
 
@@ -402,7 +417,7 @@ pub fn chunks(parts: impl IntoIterator<Item = Part>) -> Vec<Object> {
             object! { "part": part }
         }
     };
-    joined.iter().map(chunk).collect()
+    merged.iter().map(chunk).collect()
 }
 
 #[cfg(test)]

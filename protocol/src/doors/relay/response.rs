@@ -1,39 +1,40 @@
-//! Reads a server's response as its bytes arrive: server-sent events in any of their forms, or one
-//! JSON object.
+//! Parses the response that `muster connect` receives from a server, as the bytes arrive. The
+//! response is either a stream of server-sent events or a single JSON object.
 
 use super::{Decoder, Failure, Outcome};
 use crate::doors::object::Object;
 use crate::streams::lines::Lines;
 use crate::streams::part::Part;
 
-/// As much as a turn's whole output may have by default.
+/// This equals the default limit for the whole output of a turn.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Leaves room for the frame around a part, since a node closes a socket at JSON that nests too
-/// deep.
+/// This is below Muster's limit on JSON depth, to allow for the frame that wraps each part. A node
+/// closes a socket that exceeds its limit.
 const DEPTH_MAX: usize = 56;
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 pub struct ResponseReader {
     decoder: Box<dyn Decoder>,
     lines: Lines,
-    /// The number of the last line that was not blank; 0 before the first.
+    /// The number of the last line that was not blank, or 0 before the first such line.
     last_line: u64,
-    /// Whether the response is one JSON object. The first line decides, since servers label their
-    /// streams in many ways.
+    /// Whether the response is a single JSON object. The first line decides this, because the
+    /// content types that servers declare are unreliable.
     is_json: bool,
     has_events: bool,
+    /// Whether any line was invalid for an event stream.
     has_other_lines: bool,
+    /// The data of the event that is being read.
     data: Vec<u8>,
 }
 
 impl ResponseReader {
     #[must_use]
     pub fn new(decoder: Box<dyn Decoder>) -> Self {
-        let (lines, data) = Default::default();
         Self {
             decoder,
-            lines,
-            data,
+            lines: Lines::default(),
+            data: Vec::new(),
             last_line: 0,
             is_json: false,
             has_events: false,
@@ -41,7 +42,7 @@ impl ResponseReader {
         }
     }
 
-    /// Returns the outcome once the last event has come.
+    /// Decodes more bytes into `parts`. Returns the outcome once the last event has arrived.
     pub fn push(&mut self, bytes: &[u8], parts: &mut Vec<Part>) -> Option<Outcome> {
         self.lines.push(bytes);
         let outcome = self.read_lines(parts)?;
@@ -61,11 +62,14 @@ impl ResponseReader {
             };
 
             let line = line.map(|(number, line)| (number, line.to_vec()));
-            // Blank lines, which end an event, show only as gaps in the numbers.
-            let follows_blank = line
-                .as_ref()
-                .map_or(self.lines.number(), |(number, _)| *number)
-                > self.last_line + 1;
+
+            // A blank line ends an event. `Lines` skips blank lines, so they appear only as gaps in
+            // the line numbers.
+            let line_number = match &line {
+                Some((number, _)) => *number,
+                None => self.lines.number(),
+            };
+            let follows_blank = line_number > self.last_line + 1;
             if follows_blank
                 && !self.is_json
                 && let Some(outcome) = self.dispatch(parts)
@@ -121,7 +125,7 @@ impl ResponseReader {
             .unwrap_or_else(|refusal| Some(Outcome::Failed(Failure::malformed(refusal.sentence()))))
     }
 
-    /// The response has ended.
+    /// Returns the outcome of a response whose body has ended.
     pub fn end(mut self, parts: &mut Vec<Part>) -> Outcome {
         self.last_outcome(parts).unwrap_or_else(|| {
             Outcome::Failed(if self.has_other_lines && !self.has_events {
@@ -137,7 +141,8 @@ impl ResponseReader {
         })
     }
 
-    /// The connection is broken or silent. That is a failure unless the answer was whole by then.
+    /// Returns the outcome after the connection has broken or timed out. The outcome is `failure`
+    /// unless the answer was already complete.
     pub fn abandon(mut self, failure: Failure, parts: &mut Vec<Part>) -> Outcome {
         self.last_outcome(parts).unwrap_or(Outcome::Failed(failure))
     }
@@ -146,7 +151,8 @@ impl ResponseReader {
         self.lines.end();
         let mut outcome = self.push(b"", parts);
 
-        // The last event may lack its blank line, but half an event is a lost connection.
+        // The last event is accepted without its blank line, but only if its data is complete.
+        // Partial data means that the connection was lost.
         if self.data.trim_ascii() == b"[DONE]"
             || serde_json::from_slice::<serde::de::IgnoredAny>(&self.data).is_ok()
         {

@@ -1,10 +1,14 @@
-//! The answers in a request, and the response of the same task that they lead to.
+//! Matches a Responses API request with the waiting task that it continues.
+//!
+//! A response ends with a *round*: a group of questions for the client, such as tool calls or
+//! approvals. This module finds the answers in the next request, and determines the id of the
+//! task's next response.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::head::first_request;
 use super::ids::{CALL, PROMPT, ResponseId};
-use super::input::answered_by;
+use super::input::{QuestionKey, answered_by};
 use super::request::{Request, no_such_previous};
 use super::rounds::{Asked, Form, Round, respondent_of, rounds_in};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -18,24 +22,24 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Answer, fingerprint};
 use crate::tasks::record::{Task, TaskStatus};
 
-/// What a request does to the task that it follows.
+/// The effect of a request on the task that it follows.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Continuation {
-    /// Only those that the task lacks.
+    /// The answers that the task has not received yet.
     pub answers: Vec<Answer>,
-    /// The task's next response. `None` if the request has a message for a new turn.
+    /// The id of the task's next response, or `None` if the request starts a new turn.
     pub response: Option<ResponseId>,
 }
 
-/// A task's rounds, and the answers that it has had.
+/// The questions that a task has asked, and the answers that it has received.
 struct Exchanged<'a> {
     task: &'a Task,
     rounds: Vec<Round<'a>>,
-    /// The `answer` parts, by their questions.
+    /// The `answer` parts, by question id.
     stored: HashMap<String, &'a Part>,
 }
 
-/// A request's answers, by the indexes of their questions.
+/// The answers in a request, by the index of their question.
 type Given = BTreeMap<usize, Answer>;
 
 impl<'a> Exchanged<'a> {
@@ -51,16 +55,21 @@ impl<'a> Exchanged<'a> {
         }
     }
 
-    fn asked(&self, (task, index, form): (TaskId, usize, Form)) -> Option<&Asked<'a>> {
-        let mut all = self.rounds.iter().flat_map(|round| &round.asked);
-        all.find(|asked| task == self.task.id && asked.index == index && asked.form == form)
+    fn asked(&self, key: QuestionKey) -> Option<&Asked<'a>> {
+        if key.task_id != self.task.id {
+            return None;
+        }
+
+        let mut questions = self.rounds.iter().flat_map(|round| &round.asked);
+        questions.find(|asked| asked.index == key.index && asked.form == key.form)
     }
 
     fn is_open(&self, asked: &Asked<'_>) -> bool {
         !self.stored.contains_key(&asked.question.id)
     }
 
-    /// Reads a result or an approval.
+    /// Converts a tool result or an approval response into an answer, with the index of its
+    /// question.
     fn answer_in(&self, message: &Message) -> Option<(usize, Answer)> {
         let asked = self.asked(answered_by(message)?)?;
         let part = message.parts.first()?;
@@ -77,25 +86,25 @@ impl<'a> Exchanged<'a> {
         ))
     }
 
-    /// The place of the last round that has one of these answers.
-    fn last_answered(&self, given: &Given) -> Option<usize> {
+    /// Returns the index of the last round that one of these answers belongs to.
+    fn last_answered(&self, request_answers: &Given) -> Option<usize> {
         self.rounds.iter().rposition(|round| {
             round
                 .asked
                 .iter()
-                .any(|asked| given.contains_key(&asked.index))
+                .any(|asked| request_answers.contains_key(&asked.index))
         })
     }
 
-    /// Leaves out the answers that the task has had. To ignore another answer would give the output
-    /// for the wrong one.
-    fn new_among(&self, given: Given) -> Result<Vec<Answer>, Refusal> {
-        let mut new = Vec::new();
-        for answer in given.into_values() {
+    /// Removes the answers that the task has already received. A conflicting answer is an error,
+    /// because ignoring it would return the output for the wrong answer.
+    fn new_among(&self, request_answers: Given) -> Result<Vec<Answer>, Refusal> {
+        let mut new_answers = Vec::new();
+        for answer in request_answers.into_values() {
             match self.stored.get(&answer.question) {
-                None => new.push(answer),
-                Some(had)
-                    if had.get("value").map(fingerprint)
+                None => new_answers.push(answer),
+                Some(stored_answer)
+                    if stored_answer.get("value").map(fingerprint)
                         == answer.value.as_ref().map(fingerprint) => {}
                 Some(_) => {
                     let message = "you already sent a different answer for one of the tool calls or approval \
@@ -105,24 +114,28 @@ impl<'a> Exchanged<'a> {
             }
         }
 
-        Ok(new)
+        Ok(new_answers)
     }
 
-    /// Goes on after the round at `place`. With a question of that round left open, the next
-    /// response would never end.
-    fn continued(&self, place: usize, given: Given) -> Result<Continuation, Refusal> {
+    /// Continues the task after the round at `round_index`. The request must answer all of that
+    /// round's open questions, or the next response would never end.
+    fn continued(
+        &self,
+        round_index: usize,
+        request_answers: Given,
+    ) -> Result<Continuation, Refusal> {
         let mut asked = self
             .rounds
             .iter()
-            .skip(place)
+            .skip(round_index)
             .take(1)
             .flat_map(|round| &round.asked);
-        if asked.any(|asked| self.is_open(asked) && !given.contains_key(&asked.index)) {
+        if asked.any(|asked| self.is_open(asked) && !request_answers.contains_key(&asked.index)) {
             let message = "must answer every `function_call` and `mcp_approval_request` of the previous response";
             return Err(invalid("input", message));
         }
 
-        let answers = self.new_among(given)?;
+        let answers = self.new_among(request_answers)?;
         if matches!(self.task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
             let message = "the task is no longer waiting for these tool results or approvals. Send a new message";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
@@ -132,43 +145,59 @@ impl<'a> Exchanged<'a> {
             answers,
             response: Some(ResponseId {
                 task: self.task.id,
-                number: place + 1,
+                number: round_index + 1,
             }),
         })
     }
 
-    /// The answers in the items that follow a task's first request. `None` if one of those items is
-    /// not the task's.
+    /// Returns the answers in the items that follow a task's first request. Returns `None` if any
+    /// of those items does not belong to the task.
     fn answers_among(&self, messages: &[Message]) -> Option<Given> {
-        let mut given = Given::new();
-        let mut prompted: Option<&Asked<'_>> = None;
+        let mut request_answers = Given::new();
+        let mut open_prompt: Option<&Asked<'_>> = None;
         for message in messages {
             match message.role.as_str() {
-                "tool" => given.extend([self.answer_in(message)?]),
-                "user" => given.extend([typed_answer(prompted.take()?, &message.parts)?]),
+                "tool" => request_answers.extend([self.answer_in(message)?]),
+                "user" => {
+                    request_answers.extend([typed_answer(open_prompt.take()?, &message.parts)?])
+                }
                 "assistant" => {
                     let prompt = PROMPT.read(message.id());
-                    prompted =
-                        prompt.and_then(|(task, index)| self.asked((task, index, Form::Prompt)));
+                    open_prompt = prompt.and_then(|(task_id, index)| {
+                        self.asked(QuestionKey {
+                            task_id,
+                            index,
+                            form: Form::Prompt,
+                        })
+                    });
+
                     for call in message
                         .parts
                         .iter()
                         .filter(|part| part.kind == PartKind::ToolCall)
                     {
-                        let (task, index) = CALL.read(&call.string("id")?)?;
-                        let own = self.asked((task, index, Form::Call))?.call;
-                        own.filter(|own| content_of(own) == content_of(call))?;
+                        let (task_id, index) = CALL.read(&call.string("id")?)?;
+                        let key = QuestionKey {
+                            task_id,
+                            index,
+                            form: Form::Call,
+                        };
+                        let stored_call = self.asked(key)?.call?;
+                        if content_of(stored_call) != content_of(call) {
+                            return None;
+                        }
                     }
                 }
                 _ => return None,
             }
         }
 
-        Some(given)
+        Some(request_answers)
     }
 }
 
-/// All text of the responses that end with these rounds, without white space.
+/// Returns all text of the responses that end with these rounds, including the prompts, without
+/// whitespace.
 fn letters_with_prompts(parts: &[Part], rounds: &[Round<'_>]) -> String {
     let mut text = String::new();
     let mut after_seq = 0;
@@ -187,83 +216,90 @@ fn letters_with_prompts(parts: &[Part], rounds: &[Round<'_>]) -> String {
     text
 }
 
-/// `None` for a message with files, which an answer could not hold.
-fn typed_answer(asked: &Asked<'_>, said: &[Part]) -> Option<(usize, Answer)> {
-    let is_text = !said.is_empty() && said.iter().all(|part| part.kind == PartKind::Text);
-    is_text.then(|| {
-        (
-            asked.index,
-            text_answer(
-                &asked.question,
-                &said.iter().map(Part::text).collect::<String>(),
-            ),
-        )
-    })
+/// Converts a user's message into an answer. Returns `None` if the message has files, which an
+/// answer cannot hold.
+fn typed_answer(asked: &Asked<'_>, user_parts: &[Part]) -> Option<(usize, Answer)> {
+    let is_text =
+        !user_parts.is_empty() && user_parts.iter().all(|part| part.kind == PartKind::Text);
+    if !is_text {
+        return None;
+    }
+
+    let text: String = user_parts.iter().map(Part::text).collect();
+    Some((asked.index, text_answer(&asked.question, &text)))
 }
 
 impl Request {
-    /// The task whose questions the last items answer.
+    /// Returns the id of the task whose questions the last items answer.
     #[must_use]
     pub fn answered_task(&self) -> Option<TaskId> {
         match self.messages.as_slice() {
             [.., prompt, last] if last.role == "user" => Some(PROMPT.read(prompt.id())?.0),
-            [.., last] => Some(answered_by(last)?.0),
+            [.., last] => Some(answered_by(last)?.task_id),
             [] => None,
         }
     }
 
-    /// For a request that sends all items again. `None` if it has another model than the task, or
-    /// other items than the task has had and written. The task needs its input.
+    /// Continues a task from a request that repeats the whole history. `task` must have been loaded
+    /// with its input.
+    ///
+    /// Returns `None` if the request does not match the task, either in its `model` or in its
+    /// earlier items.
     pub fn with_history(
         &self,
         task: &Task,
         parts: &[Part],
     ) -> Option<Result<Continuation, Refusal>> {
-        let first = first_request(task);
-        let (had, later) = self
+        let original_request = first_request(task);
+        let (original_items, later_items) = self
             .messages
-            .split_at_checked(first.optional("items").ok()??)?;
-        let exchanged = Exchanged::of(task, parts);
-        let given = exchanged.answers_among(later)?;
-        let place = exchanged.last_answered(&given)?;
-        let (round, earlier) = exchanged.rounds.get(..=place)?.split_last()?;
+            .split_at_checked(original_request.optional("items").ok()??)?;
+
+        let question_log = Exchanged::of(task, parts);
+        let request_answers = question_log.answers_among(later_items)?;
+        let round_index = question_log.last_answered(&request_answers)?;
+        let (round, earlier) = question_log.rounds.get(..=round_index)?.split_last()?;
+
         let mut asked_earlier = earlier.iter().flat_map(|round| &round.asked);
-        let has_results = asked_earlier.all(|asked| given.contains_key(&asked.index));
+        let answers_earlier_rounds =
+            asked_earlier.all(|asked| request_answers.contains_key(&asked.index));
 
         // Many clients return only the calls, and some return a prompt without its id.
-        let written = later
+        let assistant_messages = later_items
             .iter()
             .filter(|message| message.role == "assistant" && message.id.is_none());
-        let text = letters(written.flat_map(|message| &message.parts));
-        let has_text = text.is_empty()
+        let text = letters(assistant_messages.flat_map(|message| &message.parts));
+        let text_matches = text.is_empty()
             || text == letters(parts.iter().filter(|part| seq_of(part) <= round.seq))
-            || text == letters_with_prompts(parts, &exchanged.rounds[..=place]);
-        let is_same =
-            is_target_of(&self.model, task) && first.text("digest") == digest_of(had, true);
-        (is_same && has_results && has_text).then(|| exchanged.continued(place, given))
+            || text == letters_with_prompts(parts, &question_log.rounds[..=round_index]);
+
+        let has_same_start = is_target_of(&self.model, task)
+            && original_request.text("digest") == digest_of(original_items, true);
+        (has_same_start && answers_earlier_rounds && text_matches)
+            .then(|| question_log.continued(round_index, request_answers))
     }
 
-    /// For a request that has only what is new since `task`, the previous response's or the
-    /// conversation's current turn.
+    /// Continues a task from a request that contains only new items. `task` is the task of the
+    /// previous response, or the current turn of the conversation.
     pub fn after(&self, task: &Task, parts: &[Part]) -> Result<Continuation, Refusal> {
-        let exchanged = Exchanged::of(task, parts);
-        let given = self.new_answers(&exchanged)?;
+        let question_log = Exchanged::of(task, parts);
+        let request_answers = self.new_answers(&question_log)?;
         let is_waiting =
-            |round: &Round<'_>| round.asked.iter().any(|asked| exchanged.is_open(asked));
-        let place = match self.previous {
-            Some(previous) if previous.number > exchanged.rounds.len() => {
+            |round: &Round<'_>| round.asked.iter().any(|asked| question_log.is_open(asked));
+        let round_index = match self.previous {
+            Some(previous) if previous.number > question_log.rounds.len() => {
                 return Err(no_such_previous());
             }
             Some(previous) => Some(previous.number),
-            None => exchanged
-                .last_answered(&given)
-                .or_else(|| exchanged.rounds.iter().position(is_waiting)),
+            None => question_log
+                .last_answered(&request_answers)
+                .or_else(|| question_log.rounds.iter().position(is_waiting)),
         };
 
-        let asked = place
-            .and_then(|place| exchanged.rounds.get(place))
+        let asked = round_index
+            .and_then(|round_index| question_log.rounds.get(round_index))
             .map_or(&[][..], |round| &round.asked[..]);
-        if given
+        if request_answers
             .keys()
             .any(|index| asked.iter().all(|asked| asked.index != *index))
         {
@@ -273,30 +309,33 @@ impl Request {
             ));
         }
 
-        let said = self.said();
+        let user_parts = self.said();
         let is_same_target = is_target_of(&self.model, task);
 
-        // After the task's end, a message can only repeat its answer.
-        let takes_text = |asked: &&Asked<'_>| {
+        // Once the task has ended, a message counts as an answer only if it may be a retry of the
+        // answer that the task received.
+        let accepts_text = |asked: &&Asked<'_>| {
             asked.form == Form::Prompt
                 && is_same_target
                 && (!task.status.is_final()
-                    || task.status == TaskStatus::Completed && !exchanged.is_open(asked))
+                    || task.status == TaskStatus::Completed && !question_log.is_open(asked))
         };
-        let typed = asked
+        let text_reply = asked
             .first()
-            .filter(takes_text)
-            .and_then(|asked| typed_answer(asked, &said));
-        match (place, typed) {
-            (Some(place), Some(typed)) => exchanged.continued(place, Given::from([typed])),
-            _ if !said.is_empty() => Ok(Continuation {
-                answers: exchanged.new_among(given)?,
+            .filter(accepts_text)
+            .and_then(|asked| typed_answer(asked, &user_parts));
+        match (round_index, text_reply) {
+            (Some(round_index), Some(text_reply)) => {
+                question_log.continued(round_index, Given::from([text_reply]))
+            }
+            _ if !user_parts.is_empty() => Ok(Continuation {
+                answers: question_log.new_among(request_answers)?,
                 response: None,
             }),
-            (Some(place), None) if !given.is_empty() && is_same_target => {
-                exchanged.continued(place, given)
+            (Some(round_index), None) if !request_answers.is_empty() && is_same_target => {
+                question_log.continued(round_index, request_answers)
             }
-            _ if given.is_empty() => Err(invalid(
+            _ if request_answers.is_empty() => Err(invalid(
                 "input",
                 "must contain a user message, tool results or approval responses",
             )),
@@ -308,27 +347,27 @@ impl Request {
         }
     }
 
-    fn new_answers(&self, exchanged: &Exchanged<'_>) -> Result<Given, Refusal> {
-        let mut given = Given::new();
-        for (place, message) in self.messages.iter().enumerate() {
-            let refused = |message: &str| invalid(&format!("input[{place}]"), message);
+    fn new_answers(&self, question_log: &Exchanged<'_>) -> Result<Given, Refusal> {
+        let mut request_answers = Given::new();
+        for (index, message) in self.messages.iter().enumerate() {
+            let invalid_item = |message: &str| invalid(&format!("input[{index}]"), message);
             match message.role.as_str() {
                 "assistant" => {
-                    return Err(refused(
+                    return Err(invalid_item(
                         "must not be an assistant message. Muster already stores the assistant's earlier \
                             messages, so send only the new input",
                     ));
                 }
                 "tool" => {
-                    let answer = exchanged.answer_in(message);
-                    given.extend([answer.ok_or_else(|| {
-                        refused("must answer a tool call or approval request from the previous response")
+                    let answer = question_log.answer_in(message);
+                    request_answers.extend([answer.ok_or_else(|| {
+                        invalid_item("must answer a tool call or approval request from the previous response")
                     })?]);
                 }
                 _ => {}
             }
         }
 
-        Ok(given)
+        Ok(request_answers)
     }
 }

@@ -1,5 +1,8 @@
-//! Asks a Responses server for a response to the history, and reads its events as parts. The server
-//! stores nothing, so any relay can make the next request to any replica.
+//! Lets `muster connect` forward a task to a Responses API server. It requests a response to the
+//! conversation's history, and converts the events into parts.
+//!
+//! The request tells the server to store nothing, so any worker can send the next request to any
+//! replica of the server.
 
 use std::collections::HashSet;
 
@@ -19,9 +22,11 @@ use crate::doors::tokens::chat_usage;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
 
-/// Without this, a server that stores nothing cannot take its reasoning back.
+/// A server that stores nothing can reuse its earlier reasoning only if it returns that reasoning
+/// in encrypted form.
 const ENCRYPTED_REASONING: &str = "reasoning.encrypted_content";
-/// The items that a server's client has to run, and which no question can carry.
+/// The item types that the server expects its client to run, but which Muster cannot pass on as a
+/// question.
 const FOR_CLIENT: &[&str] = &[
     "custom_tool_call",
     "computer_call",
@@ -30,19 +35,20 @@ const FOR_CLIENT: &[&str] = &[
 ];
 
 #[must_use]
-pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
-    let history = claimed.messages();
+pub fn exchange(relayed: &Claimed, model: &str) -> Exchange {
+    let history = relayed.messages();
     let calls = history
         .iter()
         .flat_map(|message| &message.parts)
         .filter(|part| part.kind == PartKind::ToolCall);
     let used_ids = calls.filter_map(|call| call.string("id")).collect();
-    let options = settings::of_client(claimed).or(settings::from_chat(&chat_options(claimed)));
+
+    let options = settings::of_client(relayed).or(settings::from_chat(&chat_options(relayed)));
     let mut include: Vec<String> = options.json("include").parse().unwrap_or_default();
     include.retain(|name| name != ENCRYPTED_REASONING);
     include.push(ENCRYPTED_REASONING.into());
 
-    let input = prompt::input(history, claimed);
+    let input = prompt::input(history, relayed);
     let body = object! { "model": model, "input": input, "stream": true, "store": false, "include": include };
     (
         body.or(options),
@@ -53,8 +59,8 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     )
 }
 
-/// The request to send instead, if a server has refused encrypted reasoning. OpenAI does so for
-/// models that do not reason.
+/// Returns the request to send if the server has rejected the option for encrypted reasoning.
+/// OpenAI rejects it for models that do not reason.
 #[must_use]
 pub fn without_encrypted_reasoning(body: &Object) -> Object {
     let mut include: Vec<String> = body.json("include").parse().unwrap_or_default();
@@ -78,8 +84,8 @@ fn failure(error: &Object) -> Failure {
     Failure::of_model(error, message)
 }
 
-/// The names by which events refer to an item. Some servers leave one of them out, and some change
-/// ids between events.
+/// Returns the keys that identify an event's item: its id and its index. Both are used, because
+/// some servers omit one of them, and some change the id between events.
 fn names_in(event: &Object) -> impl Iterator<Item = String> + use<> {
     let id = event
         .string("item_id")
@@ -93,28 +99,30 @@ fn names_in(event: &Object) -> impl Iterator<Item = String> + use<> {
 
 #[derive(Default)]
 struct EventDecoder {
-    /// The names of the items that have had deltas.
+    /// The keys of the items that have received deltas.
     streamed: HashSet<String>,
-    /// The types of the items that have had deltas or their last event.
+    /// The types of the items that have received deltas or their final event.
     read_kinds: HashSet<String>,
-    /// Written only once the response is known to be whole.
+    /// The tool calls and approval requests. They are written only when the response is known to be
+    /// complete.
     calls: Vec<Object>,
     used_ids: HashSet<String>,
-    /// The `raw` parts. Between the tokens they would split the text.
+    /// The `raw` parts. They are written at the end, because parts between the tokens would split
+    /// the text.
     others: Vec<Part>,
     has_refused: bool,
-    /// The part that the current message's text extends, if that message needs a part of its own.
+    /// The template for the current message's deltas, if that message needs its own part.
     message: Option<Part>,
     has_text: bool,
-    /// Whether `message` has had text, and so has to be marked as done.
+    /// Whether the current message has had text, so that its part must be marked as done.
     is_message_open: bool,
     /// The response's `usage`, until it is written.
     usage: Object,
 }
 
 impl EventDecoder {
-    /// A message gets its own part if it has a phase or follows other text, because its citations
-    /// count from its start.
+    /// Starts a message. The message gets its own part if it has a phase or follows other text,
+    /// because the indexes of its citations are relative to its start.
     fn begin_message(&mut self, item: &Object, parts: &mut Vec<Part>) {
         self.end_message(parts);
         if self.has_text || item.has("phase") {
@@ -125,12 +133,11 @@ impl EventDecoder {
 
     fn end_message(&mut self, parts: &mut Vec<Part>) {
         let was_open = std::mem::take(&mut self.is_message_open);
-        parts.extend(
-            self.message
-                .take()
-                .filter(|_| was_open)
-                .map(|part| part.with("done", &true)),
-        );
+        if let Some(part) = self.message.take()
+            && was_open
+        {
+            parts.push(part.with("done", &true));
+        }
     }
 
     fn write_text(&mut self, text: &str, parts: &mut Vec<Part>) {
@@ -146,31 +153,29 @@ impl EventDecoder {
         }
     }
 
-    /// Writes what the deltas of a message lacked: its citations, or everything if it was not
-    /// streamed.
+    /// Writes the citations of a complete message, and also its text if the text was not streamed.
     fn whole_message(&mut self, item: &Object, is_streamed: bool, parts: &mut Vec<Part>) {
         let pieces = item.objects("content");
         if !is_streamed {
             self.begin_message(item, parts);
             for piece in &pieces {
                 self.write_text(&piece.text("text"), parts);
-                piece
-                    .string("refusal")
-                    .into_iter()
-                    .for_each(|text| self.refuse(&text, parts));
+                if let Some(text) = piece.string("refusal") {
+                    self.refuse(&text, parts);
+                }
             }
         }
 
         self.end_message(parts);
-        let mut chars = 0;
+        let mut preceding_chars = 0;
         for piece in &pieces {
             parts.extend(
                 piece
                     .objects("annotations")
                     .into_iter()
-                    .map(|cited| RESPONSES.raw(&shifted(cited, chars))),
+                    .map(|citation| RESPONSES.raw(&shifted(citation, preceding_chars))),
             );
-            chars += piece.text("text").chars().count();
+            preceding_chars += piece.text("text").chars().count();
         }
     }
 
@@ -185,7 +190,7 @@ impl EventDecoder {
         parts.push(refusal(text));
     }
 
-    /// Reads a whole item. `is_streamed`: its text has come in deltas.
+    /// Decodes a complete item. `is_streamed` means that its text has already arrived in deltas.
     fn item(&mut self, item: &Object, is_streamed: bool, parts: &mut Vec<Part>) -> Option<Failure> {
         match &*item.kind() {
             "message"
@@ -237,7 +242,7 @@ impl EventDecoder {
         None
     }
 
-    /// The response has ended. A server that cannot stream sends nothing else.
+    /// Decodes the final response object. A server that cannot stream sends only this object.
     fn response(&mut self, response: &Object, status: &str, parts: &mut Vec<Part>) -> Outcome {
         let reason = response
             .object("incomplete_details")
@@ -271,7 +276,8 @@ impl EventDecoder {
             early_end.map(EarlyEnd::finish_reason),
         ));
 
-        // A limit or a filter may have cut the calls short.
+        // A token limit or a content filter may have truncated the calls, so the client is not
+        // asked to run them.
         if early_end.is_none() && !self.calls.is_empty() {
             self.ask(parts)
         } else {
@@ -287,11 +293,11 @@ impl EventDecoder {
                 return Outcome::Failed(Failure::cut_call());
             }
 
-            let sent_id = item
+            let server_id = item
                 .string("call_id")
                 .or_else(|| item.string("id"))
                 .filter(|id| !id.is_empty());
-            let id = messages::unused_id(sent_id, &mut self.used_ids);
+            let id = messages::unused_id(server_id, &mut self.used_ids);
             let call = Part::new(PartKind::ToolCall)
                 .with("id", &id)
                 .with("name", &item.text("name"));
@@ -314,8 +320,8 @@ impl EventDecoder {
     }
 }
 
-/// The end of a response in the form of chat completions, which the relay's meters and the doors
-/// read.
+/// Builds a part with the usage and the finish reason. It uses the format of Chat Completions,
+/// which the usage meters and the protocol endpoints read.
 fn summary(usage: &Object, finish_reason: Option<&str>) -> Option<Part> {
     object! { "usage": chat_usage(usage).unless_empty(), "finish_reason": finish_reason }
         .unless_empty()
@@ -343,13 +349,14 @@ impl Decoder for EventDecoder {
             }
             status @ ("completed" | "incomplete" | "failed" | "cancelled") => {
                 let response: Object = event.required("response")?;
-                // Some servers end every response with `response.completed`.
-                let own = response
-                    .string("status")
-                    .filter(|own| status == "completed" && own != "in_progress");
+                // Some servers end every response with `response.completed`, so the response's own
+                // status takes precedence.
+                let response_status = response.string("status").filter(|response_status| {
+                    status == "completed" && response_status != "in_progress"
+                });
                 return Ok(Some(self.response(
                     &response,
-                    own.as_deref().unwrap_or(status),
+                    response_status.as_deref().unwrap_or(status),
                     parts,
                 )));
             }

@@ -1,8 +1,13 @@
-//! Writes parts as the events of one response, or as the whole response. A stream is always written
-//! from the task's first chunk, so its events have the same numbers at each reading.
+//! Sends a task's output to a Responses API client, either as a stream of events or as a complete
+//! response.
 //!
-//! All text of one phase is one message, since the Agents SDK takes only the last message for the
-//! answer. The worker's own calls are left out, or the client would run them.
+//! A task can span several responses. Each one ends with a *round* of questions for the client, or
+//! with the end of the task. A stream is always encoded from the task's first chunk, so that its
+//! events have the same numbers every time it is read.
+//!
+//! All text of one phase goes into one message, because OpenAI's Agents SDK treats only the last
+//! message as the answer. The tool calls that the worker runs itself are omitted, because the
+//! client would try to run them.
 
 use std::collections::HashMap;
 
@@ -30,42 +35,44 @@ const RESTARTED: &str = "the worker was lost while it was answering. Discard the
 pub struct ResponseEncoder {
     head: Head,
     takes_text_back: bool,
-    /// Earlier responses have the parts up to this seq. `None` until the last of them has ended.
+    /// The sequence number at which the task's previous response ended, or `None` until the encoder
+    /// has reached that point.
     after_seq: Option<u64>,
     items: Items,
     message: Option<Growing>,
     /// The messages of earlier phases.
     closed_messages: Vec<Growing>,
     refusal: Option<Growing>,
-    /// With the seq of its part.
+    /// The open reasoning item, with the sequence number of its part.
     reasoning: Option<(u64, Growing)>,
-    /// The seq of each closed reasoning item's part, and the item's index.
+    /// For each closed reasoning item, the sequence number of its part and its index in the output.
     closed_reasoning: Vec<(u64, usize)>,
-    /// The bytes that were written of each part, by its seq.
+    /// The number of bytes written of each part, by sequence number.
     sent: HashMap<u64, usize>,
     usage: Option<Object>,
     ended_at: Option<Timestamp>,
-    /// The response, once it has ended.
+    /// The final response object, once the response has ended.
     ended: Option<Object>,
 }
 
-/// OpenAI has an error's fields in the event itself, and the Open Responses specification has them
-/// in `error`.
+/// Builds an error event that has the error's fields twice. OpenAI puts them in the event itself,
+/// and the Open Responses specification puts them in `error`.
 fn error_event(code: &str, message: &str) -> Object {
     let body = error("server_error", code, message, None);
     body.object("error").or(body).with("type", "error")
 }
 
-/// The API has no item for a file, so a file is cited at its place in the text.
-fn citation(file: &Part, place: usize) -> Object {
+/// Represents a file as a citation at its position in the text, because the API has no output item
+/// for files.
+fn citation(file: &Part, char_index: usize) -> Object {
     let url = file.string("url").unwrap_or_default();
     let name = file.string("name").unwrap_or_default();
     match Reference::parse(&url).map(|reference| reference.file) {
         Some(id) => {
-            object! { "type": "file_citation", "file_id": id, "filename": name, "index": place }
+            object! { "type": "file_citation", "file_id": id, "filename": name, "index": char_index }
         }
         None => {
-            object! { "type": "url_citation", "url": url, "title": name, "start_index": place, "end_index": place }
+            object! { "type": "url_citation", "url": url, "title": name, "start_index": char_index, "end_index": char_index }
         }
     }
 }
@@ -75,13 +82,14 @@ fn is_in_message(part: &Part) -> bool {
 }
 
 impl ResponseEncoder {
-    /// For a stream. The client gets the events with numbers above `starting_after`.
+    /// Creates the encoder for a stream. The client receives the events with numbers above
+    /// `starting_after`.
     #[must_use]
-    pub fn new(head: Head, starting_after: Option<u64>, takes_text_back: bool) -> Self {
+    pub fn new(head: Head, starting_after: Option<u64>, supports_retraction: bool) -> Self {
         Self {
             after_seq: (head.id.number == 0).then_some(0),
             head,
-            takes_text_back,
+            takes_text_back: supports_retraction,
             items: Items::starting_at(starting_after.map_or(0, |number| number.saturating_add(1))),
             message: None,
             closed_messages: Vec::new(),
@@ -95,23 +103,26 @@ impl ResponseEncoder {
         }
     }
 
-    /// Writes no events: for waiting until the response ends, and for [`Self::whole`].
+    /// Creates an encoder that writes no events. Use it to wait for the end of the response, or for
+    /// [`Self::whole`].
     #[must_use]
     pub fn silent(head: Head) -> Self {
         Self::new(head, Some(u64::MAX), true)
     }
 
-    /// The response as it is now.
+    /// Returns the response object in its current state.
     #[must_use]
     pub fn whole(mut self, output: &Output) -> Object {
         let parts = output.parts();
         let events = &mut Vec::new();
         let rounds = rounds_in(parts, self.head.respondent);
         let round = self.own_round(&rounds);
-        let own = parts
-            .iter()
-            .filter(|part| round.is_none_or(|round| seq_of(part) < round.seq));
-        own.for_each(|part| self.part(part, events));
+        for part in parts {
+            if round.is_none_or(|round| seq_of(part) < round.seq) {
+                self.part(part, events);
+            }
+        }
+
         match (round, output.ending()) {
             (Some(round), _) => self.ask(round, events),
             (None, Some(ending)) => self.end(parts, ending, events),
@@ -132,15 +143,15 @@ impl ResponseEncoder {
             .with("output", &self.items.output())
     }
 
-    /// Notes where the response begins, and returns the round with which it ends.
+    /// Records where this response starts, and returns the round of questions that ends it, if any.
     fn own_round<'a, 'p>(&mut self, rounds: &'a [Round<'p>]) -> Option<&'a Round<'p>> {
-        let before = self
+        let previous_round = self
             .head
             .id
             .number
             .checked_sub(1)
-            .and_then(|place| rounds.get(place));
-        self.after_seq = before.map(|round| round.seq).or(self.after_seq);
+            .and_then(|index| rounds.get(index));
+        self.after_seq = previous_round.map(|round| round.seq).or(self.after_seq);
         rounds.get(self.head.id.number)
     }
 
@@ -184,7 +195,7 @@ impl ResponseEncoder {
         self.items.extend(item, delta, events);
     }
 
-    /// Closes the message if its text has another phase.
+    /// Closes the current message if it has text of a different phase.
     fn enter_phase(&mut self, phase: Option<String>, events: &mut Vec<Object>) {
         if let Some(item) = self
             .message
@@ -197,7 +208,7 @@ impl ResponseEncoder {
         }
     }
 
-    /// Adds text, a file or citations to the message.
+    /// Adds text, a file or citations to the current message.
     fn say(&mut self, part: &Part, delta: &str, events: &mut Vec<Object>) {
         self.close_reasoning("completed", events);
         let begins_text = part.kind == PartKind::Text && delta.len() == part.text().len();
@@ -227,16 +238,17 @@ impl ResponseEncoder {
             let annotation = citation(part, item.text.chars().count());
             self.items.annotate(item, annotation, events);
         } else if part.kind == PartKind::Raw {
-            let chars = item.text[..item.part_start].chars().count();
-            for cited in citations_in(part) {
-                self.items.annotate(item, shifted(cited, chars), events);
+            let preceding_chars = item.text[..item.part_start].chars().count();
+            for annotation in citations_in(part) {
+                self.items
+                    .annotate(item, shifted(annotation, preceding_chars), events);
             }
         } else {
             self.items.extend(item, delta, events);
         }
     }
 
-    /// The item that a client answers.
+    /// Builds the output item that the client has to answer. A plain prompt has no such item.
     fn asking_item(&self, asked: &Asked<'_>) -> Option<Object> {
         let task = self.head.id.task;
         let name = asked.call.and_then(|call| call.string("name"));
@@ -261,8 +273,8 @@ impl ResponseEncoder {
         }
     }
 
-    /// Ends the response with its questions. An approval is put into words too, since its item has
-    /// no field for a prompt.
+    /// Ends the response with its questions. The prompt of an approval is also written as a
+    /// message, because the approval item has no field for a prompt.
     fn ask(&mut self, round: &Round<'_>, events: &mut Vec<Object>) {
         let mut has_text = self.message.is_some();
         self.close_all("completed", events);
@@ -344,13 +356,14 @@ impl Encoder for ResponseEncoder {
         }
     }
 
-    /// Takes the message back as a whole, and begins another with the text that is kept.
+    /// An item cannot be partly retracted. The whole message is therefore retracted, and a new
+    /// message repeats the text that was not discarded.
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
         let is_discarded = |seq: u64| discarded.iter().any(|part| seq_of(part) == seq);
         let is_written = |part: &Part| is_in_message(part) && self.sent.contains_key(&seq_of(part));
         let loses_text = discarded.iter().any(is_written);
         if loses_text && !self.takes_text_back && self.items.is_shown() {
-            // This event is no part of the response, and so has the number of the one before it.
+            // This event is not part of the response, so it repeats the previous event's number.
             let number = self.items.next_number.saturating_sub(1);
             events
                 .push(error_event("stream_restarted", RESTARTED).with("sequence_number", &number));
@@ -390,8 +403,8 @@ impl Encoder for ResponseEncoder {
         Flow::Continue
     }
 
-    /// A client that cannot take text back keeps both versions, or it could not use a server that
-    /// replaces its drafts.
+    /// A client that does not support retraction keeps both versions. Failing instead would prevent
+    /// it from using any server that replaces its drafts.
     fn take_back_replaced(&mut self, kept: &[Part], replaced: &[Part], events: &mut Vec<Object>) {
         if self.takes_text_back {
             self.restart(kept, replaced, events);
@@ -407,8 +420,8 @@ impl Encoder for ResponseEncoder {
         Flow::End
     }
 
-    /// Only a task's last response has its usage. Clients add up the usage of responses, and a task
-    /// has only one sum.
+    /// Only a task's last response reports usage. Clients add up the usage of all responses, and
+    /// Muster has only the total for the task.
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         let is_completed = ending.status == TaskStatus::Completed;
         let is_output = |part: &&Part| {
@@ -424,9 +437,16 @@ impl Encoder for ResponseEncoder {
         }
 
         let early_end = EarlyEnd::of_parts(parts);
-        let is_whole = is_completed && early_end.is_none();
-        self.close_all(if is_whole { "completed" } else { "incomplete" }, events);
-        let (kind, response) = if is_whole {
+        let is_full_answer = is_completed && early_end.is_none();
+        self.close_all(
+            if is_full_answer {
+                "completed"
+            } else {
+                "incomplete"
+            },
+            events,
+        );
+        let (kind, response) = if is_full_answer {
             let completed_at = self.ended_at.map(|at| at.unix_ms() / 1_000);
             (
                 "response.completed",
@@ -453,6 +473,7 @@ impl Encoder for ResponseEncoder {
                 self.response(ending.status.as_str()).with("error", &error),
             )
         };
+
         self.finish(kind, response.with("usage", &self.usage), events);
     }
 
@@ -461,7 +482,7 @@ impl Encoder for ResponseEncoder {
     }
 }
 
-/// The body of the error for a client that has waited for this response, if its task did not
+/// Returns the error body for a client that has waited for this response, if the task did not
 /// complete.
 #[must_use]
 pub fn error_of(response: &Object) -> Option<Object> {

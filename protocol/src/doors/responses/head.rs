@@ -1,4 +1,5 @@
-//! The fields of a response besides its output and usage. Most of them repeat the request.
+//! Builds the fields of a Responses API response object, apart from its output and usage. Most of
+//! these fields echo the request.
 
 use super::RESPONSES;
 use super::ids::ResponseId;
@@ -11,8 +12,8 @@ use crate::streams::part::Part;
 use crate::tasks::record::questions::Respondent;
 use crate::tasks::record::{Task, TaskStatus};
 
-/// The options that a response repeats, with their values if the request had none. Strict clients
-/// require them all.
+/// The options that a response echoes, with their default values. Strict clients require all of
+/// them.
 const REPEATED: &str = r#"{"instructions":null,"tools":[],"tool_choice":"auto","parallel_tool_calls":true,
     "truncation":"disabled","temperature":1,"top_p":1,"presence_penalty":0,"frequency_penalty":0,"top_logprobs":0,
     "reasoning":null,"max_output_tokens":null,"max_tool_calls":null,"store":true,"background":false,
@@ -22,9 +23,9 @@ const REPEATED: &str = r#"{"instructions":null,"tools":[],"tool_choice":"auto","
 pub struct Head {
     pub(super) id: ResponseId,
     pub(super) respondent: Respondent,
-    /// Whether no worker has begun.
+    /// Whether the task's status is `pending`.
     pub(super) is_queued: bool,
-    /// As they are while the response is in progress.
+    /// The fields as they are while the response is in progress.
     pub(super) fields: Object,
 }
 
@@ -36,45 +37,50 @@ fn kept_in(input: &TurnInput) -> Object {
     RESPONSES.fields_in(message.and_then(|message| message.extra).as_ref())
 }
 
-/// What a task's message keeps of the request that made it. Empty for a task from elsewhere.
+/// Returns the details of the request that created the task, which are stored in the task's
+/// message. They are empty if the task was not created through the Responses API.
 pub(super) fn first_request(task: &Task) -> Object {
     kept_in(&TurnInput::of_task(task))
 }
 
 /// Adds `null` for the named fields that an object lacks.
 fn with_nulls(object: Object, names: &[&str]) -> Object {
-    object.or(names.iter().fold(Object::default(), |nulls, name| {
-        nulls.with_nullable(name, None)
-    }))
+    let mut nulls = Object::default();
+    for name in names {
+        nulls = nulls.with_nullable(name, None);
+    }
+
+    object.or(nulls)
 }
 
 fn repeated(options: &Object) -> Object {
-    let usual: Object = serde_json::from_str(REPEATED).unwrap_or_default();
-    let given =
-        options.filter(|name| options.has(name) && usual.fields().any(|(known, _)| known == name));
-    let whole_tool = |tool| with_nulls(tool, &["description", "parameters", "strict"]);
+    let defaults: Object = serde_json::from_str(REPEATED).unwrap_or_default();
+    let requested = options
+        .filter(|name| options.has(name) && defaults.fields().any(|(known, _)| known == name));
+    let complete_tool = |tool| with_nulls(tool, &["description", "parameters", "strict"]);
     let tools: Vec<Object> = options
         .objects("tools")
         .into_iter()
-        .map(whole_tool)
+        .map(complete_tool)
         .collect();
 
     let reasoning = options
         .object("reasoning")
         .unless_empty()
-        .map(|given| with_nulls(given, &["effort", "summary"]));
+        .map(|requested| with_nulls(requested, &["effort", "summary"]));
     let text = options
         .object("text")
         .without(&[])
         .or(object! { "format": object! { "type": "text" } });
 
     object! { "tools": tools, "reasoning": reasoning, "text": text }
-        .or(given)
-        .or(usual)
+        .or(requested)
+        .or(defaults)
 }
 
 impl Head {
-    /// `task` has its input, as the client may see it.
+    /// Builds the fields for the task's response with this number. `task` must include its input,
+    /// without the fields that the client may not see.
     #[must_use]
     pub fn of(task: &Task, number: usize) -> Self {
         let id = ResponseId {
@@ -82,19 +88,19 @@ impl Head {
             number,
         };
         let input = TurnInput::of_task(task);
-        let first = kept_in(&input);
+        let original_request = kept_in(&input);
         let previous = match number.checked_sub(1) {
             Some(number) => Json::of(&ResponseId { number, ..id }),
-            None => first.json("previous_response_id"),
+            None => original_request.json("previous_response_id"),
         };
 
         let fields = object! {
             "id": id,
             "object": "response",
             "created_at": task.created_at.unix_ms() / 1_000,
-            "model": first.string("model").unwrap_or_else(|| task.capability.clone()),
+            "model": original_request.string("model").unwrap_or_else(|| task.capability.clone()),
             "previous_response_id": previous,
-            "conversation": first.string("conversation").map(|name| object! { "id": name }),
+            "conversation": original_request.string("conversation").map(|name| object! { "id": name }),
         };
 
         let nullable = [
@@ -114,13 +120,14 @@ impl Head {
         }
     }
 
-    /// Whether the task has come as far as this response.
+    /// Returns whether the task has progressed far enough for this response to exist.
     #[must_use]
     pub fn exists_in(&self, parts: &[Part]) -> bool {
         self.id.number <= rounds_in(parts, self.respondent).len()
     }
 
-    /// Whether the task is still at this response: it writes it, or waits for its answers.
+    /// Returns whether the task is still writing this response, or is waiting for the answers to
+    /// its questions.
     #[must_use]
     pub fn is_current_in(&self, task: &Task, parts: &[Part]) -> bool {
         let is_open = |id: &str| task.questions().any(|open| open.id == id);

@@ -1,4 +1,5 @@
-//! The ids of responses and of their items. Each names its task, so the door keeps no state.
+//! The ids of responses and their items in the Responses API. Each id contains the id of its task,
+//! so the endpoint needs no state of its own.
 
 use std::fmt;
 
@@ -9,7 +10,8 @@ use serde::{Serialize, Serializer};
 use crate::base::ids::TaskId;
 use crate::doors::history::task_in;
 
-/// The length of a task's id in base64. OpenAI takes ids of calls only up to 40 characters.
+/// The length of a task id in base64. The short form is needed because OpenAI accepts call ids of
+/// at most 40 characters.
 const SHORT_TASK_CHARS: usize = 22;
 
 /// `resp_<task>` for a task's first response, and `resp_<task>_<number>` for a later one.
@@ -53,14 +55,14 @@ impl Serialize for ResponseId {
     }
 }
 
-/// One kind of id within a task: `<prefix>_<task>_<mark><number>`.
+/// The format of one kind of item id: `<prefix>_<task>_<mark><number>`.
 #[derive(Clone, Copy)]
 pub(super) struct IdForm {
     prefix: &'static str,
     mark: &'static str,
 }
 
-/// These are numbered by the seq of their first part.
+/// The number in a message id or a reasoning id is the sequence number of the item's first part.
 pub(super) const MESSAGE: IdForm = IdForm {
     prefix: "msg",
     mark: "",
@@ -69,7 +71,7 @@ pub(super) const REASONING: IdForm = IdForm {
     prefix: "rs",
     mark: "",
 };
-/// These are numbered by the index of their question.
+/// The number in this id and the following ones is the index of the task's question.
 pub(super) const PROMPT: IdForm = IdForm {
     prefix: "msg",
     mark: "q",

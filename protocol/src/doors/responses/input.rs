@@ -1,4 +1,4 @@
-//! Reads a request's `input` as messages, one for each item.
+//! Parses the `input` of a Responses API request into messages, one for each item.
 
 use std::collections::HashSet;
 
@@ -16,8 +16,8 @@ use crate::files::file::UNKNOWN_TYPE;
 use crate::files::references::Reference;
 use crate::streams::part::{Part, PartKind};
 
-/// How the types of the tools and items begin that only OpenAI's own service has. A refusal names
-/// these.
+/// The type prefixes of tools and items that only OpenAI's own service supports. An error message
+/// may name these.
 const HOSTED: &[&str] = &[
     "apply_patch",
     "code_interpreter",
@@ -34,28 +34,33 @@ const HOSTED: &[&str] = &[
     "web_search",
 ];
 
-/// The refusal of a tool's or an item's `type`.
-pub(super) fn unsupported(kind: &str, served: &str) -> Refusal {
-    let named = HOSTED.iter().find(|name| kind.starts_with(**name));
-    let named = named
+/// Builds the error for an unsupported `type` of a tool or an item.
+pub(super) fn unsupported(kind: &str, supported_types: &str) -> Refusal {
+    let hint = HOSTED.iter().find(|name| kind.starts_with(**name));
+    let hint = hint
         .map(|name| format!(": {name} is not supported"))
         .unwrap_or_default();
-    invalid("type", &format!("must be {served}{named}"))
+    invalid("type", &format!("must be {supported_types}{hint}"))
 }
 
-/// Reads each object of a list. A refusal names the object's place.
+/// Parses each object in a list field. An error includes the index of the object.
 pub(super) fn read_each<T>(
     parent: &Object,
     list: &str,
-    read: impl Fn(&Object) -> Result<T, Refusal>,
+    parse_one: impl Fn(&Object) -> Result<T, Refusal>,
 ) -> Result<Vec<T>, Refusal> {
-    let read_at = |(place, each): (usize, &Object)| {
-        read(each).map_err(|refusal| {
+    let parse_at = |(index, item): (usize, &Object)| {
+        parse_one(item).map_err(|refusal| {
             let field = refusal.field.clone().unwrap_or_default();
-            refusal.named(format!("{list}[{place}].{field}"))
+            refusal.named(format!("{list}[{index}].{field}"))
         })
     };
-    parent.list(list)?.iter().enumerate().map(read_at).collect()
+    parent
+        .list(list)?
+        .iter()
+        .enumerate()
+        .map(parse_at)
+        .collect()
 }
 
 fn message(role: &str, parts: Vec<Part>) -> Message {
@@ -66,7 +71,7 @@ fn message(role: &str, parts: Vec<Part>) -> Message {
     }
 }
 
-/// Results and approvals have the role `tool`.
+/// Parses the `input`. Tool results and approval responses become messages with the role `tool`.
 pub(super) fn read(body: &Object) -> Result<Vec<Message>, Refusal> {
     match body.string("input") {
         Some(text) => Ok(vec![message("user", vec![Part::of_text(text)])]),
@@ -109,13 +114,13 @@ fn read_item(item: &Object) -> Result<Message, Refusal> {
             )
         }
         other => {
-            let served = "message, reasoning, function_call, function_call_output, mcp_approval_request or mcp_approval_response";
-            return Err(unsupported(other, served));
+            let supported_types = "message, reasoning, function_call, function_call_output, mcp_approval_request or mcp_approval_response";
+            return Err(unsupported(other, supported_types));
         }
     })
 }
 
-/// A reasoning item's own text, or else its summary.
+/// Returns a reasoning item's text, or its summary if it has no text.
 pub(super) fn reasoning_text(item: &Object) -> String {
     let pieces = Some(item.objects("content")).filter(|content| !content.is_empty());
     let pieces = pieces.unwrap_or_else(|| item.objects("summary"));
@@ -155,15 +160,21 @@ fn read_message(item: &Object) -> Result<Message, Refusal> {
     })
 }
 
-/// A result is text, unless it has images or files.
+/// Parses a tool result. The result becomes text unless it contains images or files.
 fn read_output(item: &Object) -> Result<Json, Refusal> {
     if let Some(text) = item.string("output") {
         return Ok(Json::of(&text));
     }
 
-    let content = item.list("output").ok().filter(|_| item.has("output"));
-    let content =
-        content.ok_or_else(|| invalid("output", "must be a string, or a list of content parts"))?;
+    let content = match item.list("output") {
+        Ok(content) if item.has("output") => content,
+        _ => {
+            return Err(invalid(
+                "output",
+                "must be a string, or a list of content parts",
+            ));
+        }
+    };
     if content.iter().all(|piece| piece.kind() == "input_text") {
         return Ok(Json::of(
             &content
@@ -183,9 +194,11 @@ fn read_content(content: &Object) -> Result<Part, Refusal> {
         "input_image" => {
             let url = reference_in(content)?.map_or_else(|| content.required("image_url"), Ok)?;
             let media_type = inline_type(&url).unwrap_or_else(|| "image/*".into());
-            let detail = content
-                .only(&["detail"])
-                .filter(|_| content.text("detail") != "auto");
+            let detail = if content.text("detail") == "auto" {
+                Object::default()
+            } else {
+                content.only(&["detail"])
+            };
             Ok(OPENAI.with_extra(file_part(&url, Some(media_type), None), detail))
         }
         "input_file" => read_file(content),
@@ -203,7 +216,7 @@ fn read_file(content: &Object) -> Result<Part, Refusal> {
     let path = address
         .as_deref()
         .and_then(|url| url.split(['?', '#']).next());
-    let guessed = name
+    let guessed_type = name
         .as_deref()
         .into_iter()
         .chain(path)
@@ -213,14 +226,17 @@ fn read_file(content: &Object) -> Result<Part, Refusal> {
     let url = match address {
         Some(url) => url,
         None => match content.required::<String>("file_data")? {
-            // Base64 has no colon.
+            // Plain base64 never contains a colon, so this is a URL.
             url if url.contains(':') => url,
-            base64 => format!("data:{};base64,{base64}", guessed.unwrap_or(UNKNOWN_TYPE)),
+            base64 => format!(
+                "data:{};base64,{base64}",
+                guessed_type.unwrap_or(UNKNOWN_TYPE)
+            ),
         },
     };
     Ok(file_part(
         &url,
-        inline_type(&url).or(guessed.map(str::to_owned)),
+        inline_type(&url).or(guessed_type.map(str::to_owned)),
         name,
     ))
 }
@@ -235,53 +251,67 @@ fn reference_in(content: &Object) -> Result<Option<String>, Refusal> {
         .ok()
         .map(Reference::to)
         .or_else(|| Reference::parse(&id));
-    let refused = || {
+    let unknown_file = || {
         invalid(
             "file_id",
             "must be the id of a file from POST /api/v1/files",
         )
     };
-    Ok(Some(reference.ok_or_else(refused)?.to_string()))
+    Ok(Some(reference.ok_or_else(unknown_file)?.to_string()))
 }
 
-/// The task and the index of the question that a result or an approval answers.
-pub(super) fn answered_by(message: &Message) -> Option<(TaskId, usize, Form)> {
+/// Identifies one of a task's questions, as encoded in the id of its output item.
+#[derive(Clone, Copy)]
+pub(super) struct QuestionKey {
+    pub task_id: TaskId,
+    /// The position among all of the task's questions.
+    pub index: usize,
+    pub form: Form,
+}
+
+/// Returns the question that a tool result or an approval response answers.
+pub(super) fn answered_by(message: &Message) -> Option<QuestionKey> {
     let part = message.parts.first()?;
-    let ((task, index), form) = match part.kind {
+    let ((task_id, index), form) = match part.kind {
         PartKind::ToolResult => (CALL.read(&part.string("call")?)?, Form::Call),
         PartKind::Answer => (APPROVAL.read(&part.string("question")?)?, Form::Approval),
         _ => return None,
     };
-    Some((task, index, form))
+    Some(QuestionKey {
+        task_id,
+        index,
+        form,
+    })
 }
 
-/// Messages in the form of a turn's context, in which one message has all that the assistant did
-/// between two of the user's.
+/// Converts messages into a turn's context. In a context, everything that the assistant did between
+/// two user messages is a single message.
 pub(super) fn as_context(messages: &[Message]) -> Result<Vec<Message>, Refusal> {
-    let mut calls = HashSet::new();
+    let mut call_ids = HashSet::new();
     let mut context: Vec<Message> = Vec::new();
-    for (place, sent) in messages.iter().enumerate() {
-        let parts: Vec<Part> = sent
+    for (index, item) in messages.iter().enumerate() {
+        let parts: Vec<Part> = item
             .parts
             .iter()
             .filter(|part| part.kind != PartKind::Answer)
             .cloned()
             .collect();
-        calls.extend(parts.iter().filter_map(|part| part.string("id")));
+
+        call_ids.extend(parts.iter().filter_map(|part| part.string("id")));
         if parts
             .iter()
             .filter_map(|part| part.string("call"))
-            .any(|call| !calls.contains(&call))
+            .any(|call| !call_ids.contains(&call))
         {
             let message =
                 "must match an earlier `function_call` in `input` or in the previous response";
-            return Err(invalid(&format!("input[{place}].call_id"), message));
+            return Err(invalid(&format!("input[{index}].call_id"), message));
         }
 
-        let role = if sent.role == "tool" {
+        let role = if item.role == "tool" {
             "assistant"
         } else {
-            &sent.role
+            &item.role
         };
         match context.last_mut() {
             Some(last) if role == "assistant" && last.role == role => last.parts.extend(parts),

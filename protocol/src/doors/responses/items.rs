@@ -1,27 +1,29 @@
-//! The items of one response, and the numbered events that build them.
+//! Tracks the output items of one Responses API response, and writes the numbered events that build
+//! them.
 
 use std::collections::HashSet;
 
 use crate::doors::object::{Object, object};
 
-/// What a growing item holds.
+/// The kind of content in an item that is being streamed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Content {
     Text,
     Refusal,
-    /// Written as a summary, whose events have the same names at OpenAI and in the Open Responses
-    /// specification.
+    /// Reasoning is written as a summary, because the summary events have the same names in
+    /// OpenAI's API and in the Open Responses specification.
     Reasoning,
 }
 
-/// An item with one piece of content, which still grows.
+/// An item that is still being streamed. It has exactly one content part.
 pub(super) struct Growing {
     content: Content,
     id: String,
     pub index: usize,
     pub text: String,
     pub phase: Option<String>,
-    /// The byte at which the newest part's text begins. Citations count from there.
+    /// The byte offset in `text` at which the task's newest text part starts. The indexes of
+    /// citations are relative to it.
     pub part_start: usize,
     annotations: Vec<Object>,
 }
@@ -49,13 +51,13 @@ impl Growing {
     }
 
     fn event(&self, subject: &str, change: &str) -> Object {
-        let place = if self.content == Content::Reasoning {
+        let index_field = if self.content == Content::Reasoning {
             "summary_index"
         } else {
             "content_index"
         };
         object! { "type": format!("response.{subject}.{change}"), "item_id": self.id, "output_index": self.index }
-            .with(place, &0)
+            .with(index_field, &0)
     }
 
     fn piece_event(&self, change: &str) -> Object {
@@ -83,9 +85,11 @@ fn item_event(change: &str, index: usize, item: &Object) -> Object {
 pub(super) struct Items {
     /// The `sequence_number` of the next event.
     pub next_number: u64,
-    /// Events with lower numbers are only counted.
+    /// Events with lower numbers are counted but not sent, because the client has already received
+    /// them.
     first_number: u64,
-    /// By `output_index`. `None` for an item that still grows, or was taken back.
+    /// The finished items, by `output_index`. An entry is `None` if its item is still open or was
+    /// retracted.
     done: Vec<Option<Object>>,
     ids: HashSet<String>,
 }
@@ -100,7 +104,7 @@ impl Items {
         }
     }
 
-    /// Whether the client gets the next event.
+    /// Returns whether the next event will be sent to the client.
     pub const fn is_shown(&self) -> bool {
         self.next_number >= self.first_number
     }
@@ -170,29 +174,29 @@ impl Items {
         };
         self.emit(events, || item.text_event("done").with(field, &item.text));
         self.emit(events, || item.piece_event("done"));
-        let whole = item.item(status, &[item.piece()]);
-        self.emit(events, || item_event("done", item.index, &whole));
-        self.done[item.index] = Some(whole);
+        let finished_item = item.item(status, &[item.piece()]);
+        self.emit(events, || item_event("done", item.index, &finished_item));
+        self.done[item.index] = Some(finished_item);
     }
 
-    /// Closes an item as empty. Its text gets no last event, at which Python's client would parse
-    /// it.
+    /// Retracts an item by closing it as empty. The `done` event of its text is omitted, because
+    /// the Python client would try to parse the text at that event.
     pub fn take_back(&mut self, item: &Growing, events: &mut Vec<Object>) {
         self.emit(events, || {
             item_event("done", item.index, &item.item("incomplete", &[]))
         });
     }
 
-    /// Leaves a closed item out of the response's output.
+    /// Removes a closed item from the response's output.
     pub fn forget(&mut self, index: usize) {
         self.done[index] = None;
     }
 
-    /// Adds an item that is whole from the start.
+    /// Adds an item that is already complete.
     pub fn add(&mut self, item: Object, events: &mut Vec<Object>) {
         let index = self.done.len();
         if item.kind() == "function_call" {
-            let begun = item
+            let started_item = item
                 .clone()
                 .with("arguments", "")
                 .with("status", "in_progress");
@@ -201,7 +205,7 @@ impl Items {
                 object! { "type": kind, "item_id": item.json("id"), "output_index": index }
             };
 
-            self.emit(events, || item_event("added", index, &begun));
+            self.emit(events, || item_event("added", index, &started_item));
             self.emit(events, || {
                 event("delta").with("delta", &item.json("arguments"))
             });

@@ -1,5 +1,8 @@
-//! A history as the `input` of the relay's request. It is written as messages of chat completions
-//! first, which have the same rules for roles, files and the ids of calls.
+//! Converts a conversation's history into the `input` that `muster connect` sends to a Responses
+//! API server.
+//!
+//! The history is first converted into Chat Completions messages, because the two APIs have the
+//! same rules for roles, files and call ids.
 
 use std::collections::HashMap;
 
@@ -13,13 +16,16 @@ use crate::doors::relay::Claimed;
 use crate::doors::relay::files::{File, PDF};
 use crate::streams::part::{Part, PartKind};
 
-/// The field of a call's `extra` with the `mcp_approval_request` that the call stands for.
+/// The key in a call's `extra` that holds the `mcp_approval_request` item which the call
+/// represents.
 pub(super) const APPROVAL_REQUEST: &str = "approval_request";
-/// The field of a delta with the reasoning items that a server needs back with its calls.
+/// The delta field that holds the reasoning items which a server needs back together with its
+/// calls.
 pub(super) const REASONING_ITEMS: &str = "reasoning_items";
-/// The field of a call with the items that are sent in place of the call and its result.
+/// The field of a call that holds the items to send instead of the call and its result.
 const ITEMS: &str = "responses_items";
-/// The fields of a result's content. A `file_id` would name a file in the operator's account.
+/// The fields that are allowed in the content of a tool result. `file_id` is excluded, because it
+/// would refer to a file in the operator's account with the provider.
 const OF_CONTENT: &[&str] = &[
     "type",
     "text",
@@ -30,26 +36,26 @@ const OF_CONTENT: &[&str] = &[
     "filename",
 ];
 
-pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object> {
+pub(super) fn input(mut history: Vec<Message>, relayed: &Claimed) -> Vec<Object> {
     for message in &mut history {
-        if message.task == Some(claimed.turn.id) {
+        if message.task == Some(relayed.turn.id) {
             answer_approvals(&mut message.parts);
         } else if message.role == "user" {
-            message.parts.iter_mut().for_each(keep_linked_pdf);
-            message
-                .parts
-                .iter_mut()
-                .filter(|_| claimed.is_of_end_user)
-                .for_each(hide_providers_file);
+            for part in &mut message.parts {
+                keep_linked_pdf(part);
+                if relayed.is_of_end_user {
+                    hide_providers_file(part);
+                }
+            }
         }
     }
 
     let mut items = Vec::new();
-    let mut replaced = Vec::new();
-    for message in messages::write(&history, claimed, true) {
+    let mut replaced_call_ids = Vec::new();
+    for message in messages::write(&history, relayed, true) {
         if message.text("role") == "tool" {
             let call = message.json("tool_call_id");
-            if !replaced.contains(&call) {
+            if !replaced_call_ids.contains(&call) {
                 items.push(
                     object! { "type": "function_call_output", "call_id": call, "output": output(&message) },
                 );
@@ -68,7 +74,7 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
         for call in message.objects("tool_calls") {
             if call.has(ITEMS) {
                 items.extend(call.objects(ITEMS));
-                replaced.push(call.json("id"));
+                replaced_call_ids.push(call.json("id"));
             } else {
                 items.push(
                     object! { "type": "function_call", "call_id": call.json("id") }
@@ -81,7 +87,8 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
     items
 }
 
-/// An end user must not name a file in the operator's account.
+/// Replaces a `file_id` with a placeholder, because an end user must not refer to a file in the
+/// operator's account with the provider.
 fn hide_providers_file(part: &mut Part) {
     if OPENAI
         .event(part)
@@ -91,43 +98,48 @@ fn hide_providers_file(part: &mut Part) {
     }
 }
 
-/// Unlike chat completions, this protocol takes a PDF by its address.
+/// Preserves a link to a PDF. This API accepts a PDF by URL, but the conversion to Chat Completions
+/// messages would drop it.
 fn keep_linked_pdf(part: &mut Part) {
-    let file = Some(&*part)
-        .filter(|part| part.kind == PartKind::File)
-        .map(File::of);
-    if let Some(file) = file.filter(|file| file.media_type == PDF && file.is_on_web()) {
+    if part.kind != PartKind::File {
+        return;
+    }
+
+    let file = File::of(part);
+    if file.media_type == PDF && file.is_on_web() {
         *part = OPENAI.raw(&object! { "type": "file", "file": object! { "file_data": file.url } });
     }
 }
 
-/// Gives each approval request that has an answer, but no result, the items that tell the server
-/// that answer.
+/// Attaches the user's decision to each approval request that has been answered but has no result
+/// yet, so that the server receives the decision.
 fn answer_approvals(parts: &mut [Part]) {
-    let open = open_calls(parts);
+    let open_call_ids = open_calls(parts);
     let questions = parts.iter().flat_map(asked_in);
-    let calls: HashMap<String, String> = questions
+    let call_ids_by_question: HashMap<String, String> = questions
         .filter_map(|question| Some((question.id.clone(), own_call(&question)?.to_owned())))
         .collect();
 
-    for place in 0..parts.len() {
-        let answer = &parts[place];
+    for index in 0..parts.len() {
+        let answer = &parts[index];
         let id = answer
             .string("question")
-            .and_then(|question| calls.get(&question));
-        let Some(id) = id.filter(|id| answer.kind == PartKind::Answer && open.contains(id)) else {
+            .and_then(|question| call_ids_by_question.get(&question));
+        let Some(id) =
+            id.filter(|id| answer.kind == PartKind::Answer && open_call_ids.contains(id))
+        else {
             continue;
         };
 
-        let verdict = object! { "type": "mcp_approval_response", "approve": answer.is("value"), "reason": answer.get("reason") };
-        let is_meant =
+        let approval_response = object! { "type": "mcp_approval_response", "approve": answer.is("value"), "reason": answer.get("reason") };
+        let is_approved_call =
             |part: &Part| part.kind == PartKind::ToolCall && part.string("id").as_ref() == Some(id);
-        let Some(call) = parts[..place].iter().rposition(is_meant) else {
+        let Some(call_index) = parts[..index].iter().rposition(is_approved_call) else {
             continue;
         };
 
         let Some(request) = RESPONSES
-            .extra(&parts[call])
+            .extra(&parts[call_index])
             .object(APPROVAL_REQUEST)
             .unless_empty()
         else {
@@ -136,18 +148,23 @@ fn answer_approvals(parts: &mut [Part]) {
 
         let items = [
             request.clone(),
-            verdict.with("approval_request_id", &request.json("id")),
+            approval_response.with("approval_request_id", &request.json("id")),
         ];
-        parts[call] = OPENAI.with_extra(parts[call].clone(), Object::default().with(ITEMS, &items));
+        parts[call_index] = OPENAI.with_extra(
+            parts[call_index].clone(),
+            Object::default().with(ITEMS, &items),
+        );
 
-        // A call without a result would be left out.
-        parts[place] = Part::new(PartKind::ToolResult)
+        // The call needs an empty result, because calls without a result are omitted from the
+        // history.
+        parts[index] = Part::new(PartKind::ToolResult)
             .with("call", id)
             .with("output", "");
     }
 }
 
-/// A result's text, or its content if a client of this protocol has returned images or files.
+/// Returns a tool result's text, or its content list if a Responses API client has returned images
+/// or files.
 fn output(result: &Object) -> Json {
     let pieces = serde_json::from_str::<Vec<Object>>(&result.text("content")).unwrap_or_default();
     let is_content =
@@ -164,7 +181,8 @@ fn output(result: &Object) -> Json {
     )
 }
 
-/// An assistant's reply becomes one item for each phase.
+/// Converts a Chat Completions message into items. An assistant message becomes one item for each
+/// phase.
 fn message_items(message: &Object) -> Vec<Object> {
     let item = |content: &Json| object! { "type": "message", "role": message.json("role"), "content": content };
     let pieces = message.objects("content");
@@ -182,10 +200,10 @@ fn message_items(message: &Object) -> Vec<Object> {
     }
 }
 
-fn piece(of_chat: Object) -> Object {
-    let fields = of_chat.object(&of_chat.kind());
-    match of_chat.kind().into_owned().as_str() {
-        "text" => object! { "type": "input_text", "text": of_chat.json("text") },
+fn piece(chat_item: Object) -> Object {
+    let fields = chat_item.object(&chat_item.kind());
+    match chat_item.kind().into_owned().as_str() {
+        "text" => object! { "type": "input_text", "text": chat_item.json("text") },
         "image_url" => {
             let detail = fields.string("detail").unwrap_or_else(|| "auto".into());
             object! { "type": "input_image", "image_url": fields.json("url"), "detail": detail }
@@ -194,6 +212,6 @@ fn piece(of_chat: Object) -> Object {
             object! { "type": "input_file", "file_url": fields.json("file_data") }
         }
         "file" => fields.with("type", "input_file"),
-        _ => of_chat,
+        _ => chat_item,
     }
 }

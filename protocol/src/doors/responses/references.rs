@@ -1,4 +1,5 @@
-//! Replaces each `item_reference` in a request with the item of an earlier response that it names.
+//! Replaces each `item_reference` in a Responses API request with the item that it refers to, which
+//! comes from an earlier response.
 
 use std::collections::HashMap;
 
@@ -12,7 +13,7 @@ use crate::doors::follower::Output;
 use crate::doors::object::{Object, invalid, object};
 use crate::tasks::record::Task;
 
-/// Each reference may cost a read of a task's whole output.
+/// This limit is needed because each reference can require reading a task's whole output.
 const REFERENCES_MAX: usize = 1_000;
 const ADVICE: &str = "Replace each reference with the full item. Some client libraries do this for you \
     if you set `store: false`";
@@ -21,7 +22,7 @@ const ADVICE: &str = "Replace each reference with the full item. Some client lib
 pub struct References {
     input: Vec<Object>,
     unresolved: Vec<Reference>,
-    /// The size of the items that have replaced references so far.
+    /// The total size of the items that have replaced references so far.
     pub added_bytes: usize,
 }
 
@@ -30,35 +31,36 @@ struct Reference {
     place: usize,
     id: String,
     task: TaskId,
-    /// The index of a question if `is_question`, or else the seq of a part.
+    /// The index of a question if `is_question` is set, and otherwise the sequence number of a
+    /// part.
     number: usize,
     is_question: bool,
 }
 
 impl Reference {
-    fn read(place: usize, id: &str) -> Option<Self> {
-        // A stream adds a suffix to the id of an item that it begins again.
+    fn read(index: usize, id: &str) -> Option<Self> {
+        // If a stream restarts an item, it adds a numeric suffix to the item's id.
         let suffixed = id
             .rsplit_once('-')
             .filter(|(_, suffix)| suffix.parse::<usize>().is_ok());
         let id = suffixed.map_or(id, |(id, _)| id);
-        let of_part = MESSAGE.read(id).or_else(|| REASONING.read(id));
-        let (task, number) = of_part.or_else(|| {
+        let part_item = MESSAGE.read(id).or_else(|| REASONING.read(id));
+        let (task, number) = part_item.or_else(|| {
             [PROMPT, CALL_ITEM, APPROVAL]
                 .into_iter()
-                .find_map(|form| form.read(id))
+                .find_map(|id_format| id_format.read(id))
         })?;
 
         Some(Self {
-            place,
+            place: index,
             id: id.to_owned(),
             task,
             number,
-            is_question: of_part.is_none(),
+            is_question: part_item.is_none(),
         })
     }
 
-    /// The number of the task's response that has the item.
+    /// Returns the number of the task's response that contains the item.
     fn response_number(&self, rounds: &[Round<'_>]) -> usize {
         let found = rounds.iter().position(|round| {
             if self.is_question {
@@ -71,9 +73,9 @@ impl Reference {
     }
 }
 
-fn not_found(place: usize) -> Refusal {
+fn not_found(index: usize) -> Refusal {
     let message = format!("the item was not found, or its response has expired. {ADVICE}");
-    Refusal::saying(ErrorCode::NotFound, message).named(format!("input[{place}].id"))
+    Refusal::saying(ErrorCode::NotFound, message).named(format!("input[{index}].id"))
 }
 
 fn is_reference(item: &Object) -> bool {
@@ -85,13 +87,13 @@ impl References {
     pub fn find(body: &Object) -> Result<Option<Self>, Refusal> {
         let input = body.objects("input");
         let mut unresolved = Vec::new();
-        for (place, item) in input
+        for (index, item) in input
             .iter()
             .enumerate()
             .filter(|(_, item)| is_reference(item))
         {
             unresolved
-                .push(Reference::read(place, &item.text("id")).ok_or_else(|| not_found(place))?);
+                .push(Reference::read(index, &item.text("id")).ok_or_else(|| not_found(index))?);
         }
 
         if unresolved.len() > REFERENCES_MAX {
@@ -108,8 +110,8 @@ impl References {
         }))
     }
 
-    /// The next task to pass to [`Self::resolve`], and the error to return if the client cannot
-    /// read that task.
+    /// Returns the next task to pass to [`Self::resolve`], and the error to report if the client
+    /// cannot read that task.
     #[must_use]
     pub fn next_task(&self) -> Option<(TaskId, Refusal)> {
         self.unresolved
@@ -121,12 +123,12 @@ impl References {
     pub fn resolve(&mut self, task: &Task, output: &Output) -> Result<(), Refusal> {
         let rounds = rounds_in(output.parts(), respondent_of(task));
         let mut responses: HashMap<usize, Vec<Object>> = HashMap::new();
-        let own: Vec<Reference> = self
+        let task_references: Vec<Reference> = self
             .unresolved
             .extract_if(.., |reference| reference.task == task.id)
             .collect();
 
-        for reference in own {
+        for reference in task_references {
             let number = reference.response_number(&rounds);
             let items = responses.entry(number).or_insert_with(|| {
                 ResponseEncoder::silent(Head::of(task, number))
@@ -135,7 +137,7 @@ impl References {
             });
             let item = match items.iter().find(|item| item.text("id") == reference.id) {
                 Some(item) => item.clone(),
-                // A stream may have shown reasoning that a later attempt discarded.
+                // A stream may have delivered reasoning that a later attempt discarded.
                 None if REASONING.read(&reference.id).is_some() => object! { "type": "reasoning" },
                 None => return Err(not_found(reference.place)),
             };

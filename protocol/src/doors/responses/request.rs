@@ -1,4 +1,4 @@
-//! A request for a response, and the turn that it makes.
+//! Parses a Responses API request, and builds the conversation turn that it submits.
 
 use super::ids::ResponseId;
 use super::input::{self, as_context, read_each, unsupported};
@@ -16,11 +16,11 @@ use crate::files::references::Reference;
 use crate::streams::part::Part;
 use crate::tasks::record::Task;
 
-/// The option with the system messages that `instructions` includes. It is not in the message,
-/// which an end user reads.
+/// The option that lists the system messages which were merged into `instructions`. They are not
+/// stored in the turn's message, because an end user can read that message.
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
-/// The fields of a request that are no options.
+/// The request fields that Muster interprets. All other fields are passed to the worker as options.
 pub(super) const REQUEST_FIELDS: &[&str] = &[
     "model",
     "input",
@@ -38,7 +38,7 @@ pub struct Request {
     /// The name of a conversation.
     pub conversation: Option<String>,
     pub options: Object,
-    /// One for each item of the input.
+    /// One message for each item of the input.
     pub(super) messages: Vec<Message>,
 }
 
@@ -59,7 +59,8 @@ pub fn no_compaction() -> Refusal {
     )
 }
 
-/// `None` for the entry by which a client says that it takes approval requests.
+/// Validates a tool. Returns `None` for the placeholder entry with which a client declares that it
+/// accepts approval requests.
 fn read_tool(tool: &Object) -> Result<Option<Object>, Refusal> {
     match &*tool.kind() {
         "function" => tool.required::<String>("name").map(|_| Some(tool.clone())),
@@ -134,22 +135,23 @@ impl Request {
         })
     }
 
-    /// The parts that name a stored file, newest first. The request does not say their media types.
+    /// Returns the parts that refer to a stored file, newest first. The request does not include
+    /// their media types.
     pub fn named_files(&mut self) -> Vec<(FileId, &mut Part)> {
         let parts = self
             .messages
             .iter_mut()
             .rev()
             .flat_map(|message| &mut message.parts);
-        let named =
+        let stored_reference =
             |part: &Part| Reference::in_part(part).filter(|reference| reference.inline.is_none());
         parts
-            .filter_map(|part| Some((named(part)?.file, part)))
+            .filter_map(|part| Some((stored_reference(part)?.file, part)))
             .collect()
     }
 
-    /// Whether a request that names no conversation begins one. A client that sends its history
-    /// would begin one each time.
+    /// Returns whether a request without a conversation should start one. A client that sends its
+    /// own history must not, or every request would start a new conversation.
     #[must_use]
     pub fn begins_conversation(&self) -> bool {
         self.options.json("store").as_str() != "false"
@@ -159,8 +161,9 @@ impl Request {
                 .all(|message| message.role != "assistant")
     }
 
-    /// What a task's message keeps of the request. Unlike the options, no later request replaces
-    /// it. `items` and `digest` tell whether a later request begins with the same items.
+    /// Returns the request details to store in the task's message. Unlike the options, they are
+    /// never replaced by a later request. `items` and `digest` are used to check that a later
+    /// request starts with the same items.
     fn extra(&self) -> Object {
         object! {
             "model": self.model,
@@ -171,7 +174,8 @@ impl Request {
         }
     }
 
-    /// The turn for a request that has all its history.
+    /// Builds the turn for a request that contains its whole history. `is_trusted` is false for an
+    /// end user.
     pub fn first_turn(&self, is_trusted: bool) -> Result<TurnRequest, Refusal> {
         let messages = as_context(&self.messages)?;
         let (mut message, context) =
@@ -182,24 +186,25 @@ impl Request {
         Ok(message.turn(RESPONSES.wrap(self.options.clone()), context))
     }
 
-    /// The options for a request that adds to a history. Its system messages are instructions, as a
-    /// turn has no place for them.
+    /// Returns the options for a request that extends a stored history. Its system messages are
+    /// added to `instructions`, because a later turn cannot store system messages.
     #[must_use]
     pub fn later_options(&self, is_trusted: bool) -> Object {
         self.with_system_texts(is_trusted, Vec::new())
     }
 
-    /// Likewise, for a request that answers a task. The system messages of that task's earlier
-    /// requests go on applying. The task needs its input.
+    /// Returns the options for a request that answers a task's questions. The system messages of
+    /// the task's earlier requests continue to apply. `task` must have been loaded with its input.
     #[must_use]
     pub fn options_for_answers(&self, is_trusted: bool, task: &Task) -> Object {
         let earlier = RESPONSES.fields_in(TurnInput::of_task(task).options.as_ref());
-        let texts = earlier
-            .json(SYSTEM_TEXTS)
-            .parse()
-            .ok()
-            .filter(|_| is_trusted && !task.has_end_users_options());
-        self.with_system_texts(is_trusted, texts.unwrap_or_default())
+        let keeps_earlier_texts = is_trusted && !task.has_end_users_options();
+        let texts = if keeps_earlier_texts {
+            earlier.json(SYSTEM_TEXTS).parse().unwrap_or_default()
+        } else {
+            Vec::new()
+        };
+        self.with_system_texts(is_trusted, texts)
     }
 
     fn with_system_texts(&self, is_trusted: bool, mut texts: Vec<String>) -> Object {
@@ -210,34 +215,35 @@ impl Request {
         texts
             .extend(system.map(|message| message.parts.iter().map(Part::text).collect::<String>()));
 
-        let all: Vec<String> = self
+        let instructions: Vec<String> = self
             .options
             .string("instructions")
             .into_iter()
             .chain(texts.clone())
             .collect();
-        let options = self
-            .options
-            .clone()
-            .with("instructions", &(!all.is_empty()).then(|| all.join("\n\n")));
+        let options = self.options.clone().with(
+            "instructions",
+            &(!instructions.is_empty()).then(|| instructions.join("\n\n")),
+        );
         options.with(SYSTEM_TEXTS, &(!texts.is_empty()).then_some(texts))
     }
 
-    /// The user's messages as one.
+    /// Returns the parts of all user messages, merged into one message.
     pub(super) fn said(&self) -> Vec<Part> {
-        let sent = self
+        let user_messages = self
             .messages
             .iter()
             .filter(|message| message.role == "user");
-        let each: Vec<Vec<Part>> = sent.map(|message| message.parts.clone()).collect();
-        each.join(&Part::of_text("\n\n".into()))
+        let part_lists: Vec<Vec<Part>> =
+            user_messages.map(|message| message.parts.clone()).collect();
+        part_lists.join(&Part::of_text("\n\n".into()))
     }
 
-    /// The turn for a request that adds to a history. `lone` is the previous task, if that is in no
-    /// conversation.
+    /// Builds the turn for a request that extends a stored history. `standalone_task` is the
+    /// previous task if that task is not in a conversation. It then becomes the context.
     #[must_use]
-    pub fn later_turn(&self, is_trusted: bool, lone: Option<Turn>) -> TurnRequest {
-        let earlier = lone
+    pub fn later_turn(&self, is_trusted: bool, standalone_task: Option<Turn>) -> TurnRequest {
+        let earlier = standalone_task
             .into_iter()
             .flat_map(Turn::into_messages)
             .filter(|message| !is_copy(message));

@@ -1,5 +1,8 @@
-//! The questions at which a task's responses end. They follow from its `wait` parts alone, so a
-//! response stays the same whoever answers, and whenever it is read.
+//! Divides a task's output into the responses of the Responses API.
+//!
+//! A response ends with a *round*: a group of questions that the client answers in its next
+//! request. The rounds depend only on the task's `wait` parts, so a response is the same whoever
+//! answers the questions and whenever the response is read.
 
 use std::collections::HashMap;
 use std::slice;
@@ -10,17 +13,17 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::Task;
 use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
 
-/// The item in which a client gets a question.
+/// The kind of output item that presents a question to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Call,
     Approval,
-    /// A message, which the user's next message answers.
+    /// A text message, which the user's next message answers.
     Prompt,
 }
 
 pub(super) struct Asked<'a> {
-    /// Counts the task's questions.
+    /// The position among all of the task's questions.
     pub index: usize,
     pub question: Question,
     pub form: Form,
@@ -28,7 +31,7 @@ pub(super) struct Asked<'a> {
 }
 
 impl Asked<'_> {
-    /// The question in words.
+    /// Returns the question as text.
     pub fn prompt(&self) -> String {
         prompts(
             slice::from_ref(&self.question),
@@ -37,16 +40,16 @@ impl Asked<'_> {
     }
 }
 
-/// The questions with which one response ends: a wait's calls and approvals together, or one of its
-/// other questions.
+/// The questions that end one response. The tool calls and approvals of a `wait` part form one
+/// round, and each of its other questions forms a separate round.
 pub(super) struct Round<'a> {
-    /// The seq of the `wait` part.
+    /// The sequence number of the `wait` part.
     pub seq: u64,
     pub asked: Vec<Asked<'a>>,
 }
 
-/// Whose questions a task's responses show. A response for a user goes on while the task waits for
-/// the app's staff.
+/// Returns whose questions a task's responses present. An end user's response stays open while the
+/// task waits for the app's owner.
 pub(super) const fn respondent_of(task: &Task) -> Respondent {
     if task.external_client.is_some() {
         Respondent::Client
@@ -63,24 +66,24 @@ fn form_of(question: &Question) -> Form {
     }
 }
 
-/// The round at a place ends the response with that number.
+/// Returns a task's rounds. The round at index `n` ends the response with the number `n`.
 pub(super) fn rounds_in(parts: &[Part], respondent: Respondent) -> Vec<Round<'_>> {
     let mut calls = HashMap::new();
     let mut rounds = Vec::new();
-    let mut count = 0;
+    let mut question_count = 0;
     for part in parts {
         if part.kind == PartKind::ToolCall {
             calls.insert(part.string("id").unwrap_or_default(), part);
         }
 
         let questions = asked_in(part);
-        let first = count;
-        count += questions.len();
+        let first_index = question_count;
+        question_count += questions.len();
         let admitted = questions
             .into_iter()
-            .zip(first..)
+            .zip(first_index..)
             .filter(|(question, _)| question.admits(respondent));
-        let all = admitted.map(|(question, index)| {
+        let presented = admitted.map(|(question, index)| {
             let call = own_call(&question).and_then(|id| calls.get(id)).copied();
             Asked {
                 index,
@@ -90,11 +93,11 @@ pub(super) fn rounds_in(parts: &[Part], respondent: Respondent) -> Vec<Round<'_>
             }
         });
 
-        let (prompted, together): (Vec<_>, Vec<_>) =
-            all.partition(|asked| asked.form == Form::Prompt);
-        let groups = [together]
+        let (prompts_only, calls_and_approvals): (Vec<_>, Vec<_>) =
+            presented.partition(|asked| asked.form == Form::Prompt);
+        let groups = [calls_and_approvals]
             .into_iter()
-            .chain(prompted.into_iter().map(|asked| vec![asked]));
+            .chain(prompts_only.into_iter().map(|asked| vec![asked]));
         let groups = groups.filter(|asked| !asked.is_empty());
         rounds.extend(groups.map(|asked| Round {
             seq: seq_of(part),

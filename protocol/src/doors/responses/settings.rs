@@ -1,5 +1,5 @@
-//! A client's settings in the form of chat completions and back, so that either kind of client can
-//! use either kind of server.
+//! Converts options between the Responses API and Chat Completions, so that `muster connect` can
+//! serve a client of either API with a server of either API.
 
 use super::RESPONSES;
 use super::request::{REQUEST_FIELDS, SYSTEM_TEXTS};
@@ -8,9 +8,9 @@ use crate::doors::extra::except;
 use crate::doors::object::{Object, object};
 use crate::doors::relay::Claimed;
 
-/// The settings that have one name and form in both protocols.
+/// The options that have the same name and format in both APIs.
 const SHARED: &[&str] = &["temperature", "top_p", "parallel_tool_calls"];
-/// What an end user may set by default.
+/// The options that an end user may set by default.
 const OPEN: &[&str] = &[
     "tools",
     "tool_choice",
@@ -21,7 +21,8 @@ const OPEN: &[&str] = &[
     "presence_penalty",
     "frequency_penalty",
 ];
-/// The relay decides these, since the task has the history and outlives any request.
+/// The options that a client cannot pass on, because the task stores the history and outlives any
+/// request.
 const OF_RELAY: &[&str] = &["background", "store", SYSTEM_TEXTS];
 
 fn unless_empty(tools: Vec<Object>) -> Option<Vec<Object>> {
@@ -35,15 +36,15 @@ fn functions(options: &Object) -> impl Iterator<Item = Object> + use<> {
         .filter(|tool| tool.kind() == "function")
 }
 
-/// The options of this protocol that may reach a server. An end user's tools are only those that
-/// the client runs.
-pub fn of_client(claimed: &Claimed) -> Object {
-    let options = except(&claimed.options(RESPONSES, REQUEST_FIELDS), OF_RELAY);
-    if !claimed.is_of_end_user {
+/// Returns the Responses API options that may be sent to a server. An end user may declare only
+/// tools that the client runs.
+pub fn of_client(relayed: &Claimed) -> Object {
+    let options = except(&relayed.options(RESPONSES, REQUEST_FIELDS), OF_RELAY);
+    if !relayed.is_of_end_user {
         return options;
     }
 
-    let options = if claimed.end_user_fields.is_some() {
+    let options = if relayed.end_user_fields.is_some() {
         options
     } else {
         options.only(OPEN)
@@ -53,8 +54,8 @@ pub fn of_client(claimed: &Claimed) -> Object {
         .with("tools", &unless_empty(functions(&options).collect()))
 }
 
-/// Chat completions have the fields of a tool, a choice or a format one level down, under the name
-/// of its type.
+/// Converts a tool, a tool choice or a format for Chat Completions, which nests the fields under
+/// the name of the type.
 fn nested(flat: &Object) -> Object {
     flat.only(&["type"])
         .with(&flat.kind(), &flat.without(&["type"]).unless_empty())
@@ -72,7 +73,7 @@ fn tool_choice(options: &Object, convert: fn(&Object) -> Object) -> Json {
     )
 }
 
-/// Without `instructions`, which become a message.
+/// Converts options for Chat Completions. `instructions` is omitted, because it becomes a message.
 pub fn to_chat(options: &Object) -> Object {
     object! {
         "tools": unless_empty(functions(options).map(|tool| nested(&tool)).collect()),
@@ -85,7 +86,7 @@ pub fn to_chat(options: &Object) -> Object {
 }
 
 pub fn from_chat(options: &Object) -> Object {
-    // Only this protocol makes a tool strict by default.
+    // Tools are strict by default in the Responses API, but not in Chat Completions.
     let tool = |tool: Object| flattened(&tool).or(object! { "strict": false });
     let format = options.object("response_format").unless_empty();
     object! {
