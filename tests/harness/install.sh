@@ -72,7 +72,7 @@ missing_packages() {
     python3 -c "import ensurepip" 2>/dev/null || echo python3-venv
   fi
   if wants_javascript; then package_of+=([haproxy]=haproxy); fi
-  if wants clients postgres faults; then package_of+=([faketime]=faketime); fi
+  if wants clients postgres examples faults; then package_of+=([faketime]=faketime); fi
   if wants postgres; then package_of+=([pgbouncer]=pgbouncer); fi
   if wants hosted examples packages browsers scale && ! command -v chromium >/dev/null; then
     package_of+=([chromium-headless-shell]=chromium-headless-shell)
@@ -186,6 +186,12 @@ install_npm() {
       (cd "$folder" && npm ci --no-audit --no-fund --loglevel=error)
     fi
   done
+}
+
+# The compiler leaves the output of removed sources in place, where a test could still import it.
+build_typescript_library() {
+  rm -rf sdk/typescript/dist
+  npm --prefix sdk/typescript run --silent build
 }
 
 # The doors' clients and Cloudflare's packages need it. All else is tested on the oldest Node that the library supports.
