@@ -16,7 +16,9 @@ import { random } from "./scenario.mjs";
 const HANDLERS = Number(process.env.TEST_STEPS_HANDLERS ?? 8);
 const SEED = Number(process.env.TEST_SEED ?? 1);
 const BEFORE = process.env.TEST_MUSTER_BEFORE;
-const LAST_RELEASE = path.join(import.meta.dirname, "../compat/releases/d5bd1ff.tar.gz");
+const LAST_RELEASE = "80a154e";
+/** Today's library waits until no node of this release is left. */
+const LAST_RELEASE_WITHOUT_STEPS = "d5bd1ff";
 
 /** A project whose programs go through the balancer. */
 async function projectOn(t, world, language) {
@@ -57,8 +59,8 @@ if (BEFORE)
   describe("steps during an upgrade", () => {
     const world = onCluster({ before: BEFORE });
 
-    async function releasedWorker(t, project) {
-      const release = await unpack(LAST_RELEASE);
+    async function releasedWorker(t, project, name) {
+      const release = await unpack(path.join(import.meta.dirname, `../compat/releases/${name}.tar.gz`));
       await installLibrary(path.join(release.root, "library"));
       const files = ["libraries/programs/program.mjs", "libraries/lib/script.mjs"];
       const { folder, remove } = await projectWith(path.join(release.root, "library"), files);
@@ -72,7 +74,9 @@ if (BEFORE)
       timeout: 900_000,
     }, async (t) => {
       const project = await projectOn(t, world, "typescript");
-      const released = await releasedWorker(t, project);
+      const { paths } = (await world.one.request("GET", "/api/v1/openapi.json")).body;
+      const hasSteps = "/api/v1/tasks/{id}/steps" in paths;
+      const released = await releasedWorker(t, project, hasSteps ? LAST_RELEASE : LAST_RELEASE_WITHOUT_STEPS);
       const names = ["a", "b", "c", "d"];
       const script = names.flatMap((name) => [
         [
@@ -99,9 +103,9 @@ if (BEFORE)
       const goesOn = (count = tasks.length) =>
         until("more tasks have ended", () => tasks.length >= count + 10, 120_000);
       const upgrade = async () => {
-        const newer = await project.startWorker().says(/Waiting until all nodes/);
+        const newer = await project.startWorker().says(hasSteps ? /Serving/ : /Waiting until all nodes/);
         for (const node of world.nodes) {
-          assert.deepEqual(newer.lines, []);
+          if (!hasSteps) assert.deepEqual(newer.lines, []);
           await world.cluster.restart(node.name);
           await world.cluster.seen();
           await goesOn();
