@@ -619,6 +619,10 @@ pub(crate) mod tests {
         // `postgres::clocks` names this one.
         released(Dialect::Postgres, 51, "CREATE TABLE transfer_receipts");
         released(Dialect::Postgres, 52, "CREATE TABLE paid_budgets");
+
+        // These are the formats of the release 80a154e.
+        released(Dialect::Sqlite, 55, "CREATE TABLE cleanups");
+        released(Dialect::Postgres, 54, "CREATE TABLE cleanups");
     }
 
     #[test]

@@ -3,8 +3,11 @@
 //! Nodes keep rewriting the row `origin` in `meta` with facts that a restore does not preserve:
 //! * The transaction and the database that wrote the row. `pg_restore` writes it again, so its
 //!   `xmin` no longer matches.
-//! * The WAL timeline, which changes in a point-in-time recovery. It also changes in a failover,
-//!   but a standby was already running when the row was written, and a recovered server was not.
+//! * The WAL timeline, which changes in a point-in-time recovery.
+//!
+//! A failover changes the timeline as well, so a new timeline alone proves nothing. It counts as a
+//! restore only if the server also shows that it has recovered from a backup. In any other case,
+//! the node warns that writes may be lost.
 
 use muster_actors::ports::store::StoreResult;
 
@@ -12,6 +15,34 @@ use crate::sql::postgres::pool::Pool;
 use crate::sql::{Failure, Row, Sql, values};
 
 const DATABASE: &str = "(SELECT oid::bigint FROM pg_database WHERE datname = current_database())";
+
+/// Whether the server shows that it has recovered from a backup, and was not a standby. Every role
+/// may evaluate this.
+///
+/// Either the server has a recovery target, or it has replayed WAL since its start, with an archive
+/// to read from and without ever asking a primary for any.
+const SHOWS_RECOVERY: &str = "(EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name IN
+        ('recovery_target', 'recovery_target_lsn', 'recovery_target_name', 'recovery_target_time', 'recovery_target_xid'))
+    OR (EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name = 'restore_command')
+        AND pg_last_wal_replay_lsn() IS NOT NULL AND pg_last_wal_receive_lsn() IS NULL))";
+
+/// What the database says about the row and about itself now.
+#[derive(Clone, Copy)]
+struct CurrentFacts {
+    row_xmin: u64,
+    database_oid: u64,
+    server_started_ms: u64,
+    shows_recovery: bool,
+}
+
+/// What has happened to the database since the row was written.
+#[derive(Debug, PartialEq, Eq)]
+enum History {
+    Unchanged,
+    /// A failover, or a recovery that left no evidence. Writes may or may not have been lost.
+    NewTimeline,
+    Restored,
+}
 
 /// The current WAL timeline, or `None` if the database does not reveal it.
 pub async fn timeline(pool: &Pool) -> Option<u64> {
@@ -25,21 +56,48 @@ pub async fn timeline(pool: &Pool) -> Option<u64> {
 }
 
 /// Locks the row, and returns whether the database was restored since the row was last written.
+/// Logs a warning if the timeline has changed for a reason that the database does not reveal.
 pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
-    fn read(row: &mut Row<'_>) -> Result<(Vec<u8>, [u64; 3]), Failure> {
-        Ok((row.take()?, [row.take()?, row.take()?, row.take()?]))
-    }
-
     // The lock has its own statement, so that the next one reads the version of whichever node was
     // first.
     sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
         .await?;
+
+    // A database that hides its timeline, such as Aurora, may reject the other WAL functions too.
+    let shows_recovery = if timeline.is_some() {
+        SHOWS_RECOVERY
+    } else {
+        "false"
+    };
     let query = format!(
-        "SELECT value, xmin::text::bigint, {DATABASE}, (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint
+        "SELECT value, xmin::text::bigint, {DATABASE}, (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
+            {shows_recovery}
         FROM meta WHERE key = 'origin'"
     );
-    let found = sql.optional(&query, &[], read).await?;
-    Ok(found.is_some_and(|(stored, actual)| was_restored(&stored, actual, timeline)))
+    let Some((stored, current)) = sql.optional(&query, &[], read_row).await? else {
+        return Ok(false);
+    };
+
+    let history = history_since(&stored, current, timeline);
+    if history == History::NewTimeline {
+        tracing::warn!(
+            "PostgreSQL is on a new WAL timeline, and Muster cannot tell whether writes were lost. Open tasks \
+             continue, which is correct after a failover to a synchronous standby. If you restored a backup or \
+             the failover lost writes, stop all nodes, run `muster store mark-restored`, and start them again"
+        );
+    }
+    Ok(history == History::Restored)
+}
+
+fn read_row(row: &mut Row<'_>) -> Result<(Vec<u8>, CurrentFacts), Failure> {
+    let stored = row.take()?;
+    let current = CurrentFacts {
+        row_xmin: row.take()?,
+        database_oid: row.take()?,
+        server_started_ms: row.take()?,
+        shows_recovery: row.take()?,
+    };
+    Ok((stored, current))
 }
 
 /// Writes the row with the current facts.
@@ -63,28 +121,37 @@ async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<b
     Ok(is_restored)
 }
 
-fn was_restored(
-    stored: &[u8],
-    [xmin, database, started_ms]: [u64; 3],
-    timeline: Option<u64>,
-) -> bool {
+/// Compares the stored value of the row with the current facts.
+fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) -> History {
     let numbers: Vec<u64> = String::from_utf8_lossy(stored)
         .split(' ')
         .filter_map(|word| word.parse().ok())
         .collect();
-
     // `muster store copy` empties the row.
-    let [writer, old_database, old_timeline, written_ms] = numbers[..] else {
-        return false;
+    let [transaction_id, database_oid, old_timeline, written_ms] = numbers[..] else {
+        return History::Unchanged;
     };
+
+    if transaction_id != current.row_xmin || database_oid != current.database_oid {
+        return History::Restored;
+    }
 
     let has_new_timeline =
         old_timeline != 0 && timeline.is_some_and(|timeline| timeline != old_timeline);
-    (writer, old_database) != (xmin, database) || (has_new_timeline && started_ms > written_ms)
+    if !has_new_timeline {
+        return History::Unchanged;
+    }
+
+    // A server that was already running when the row was written is a standby. It may still look
+    // recovered, because it can inherit the settings of an earlier recovery from its primary.
+    if current.shows_recovery && current.server_started_ms > written_ms {
+        History::Restored
+    } else {
+        History::NewTimeline
+    }
 }
 
-/// Renews the row while the node runs, so that the next start does not take a failover for a
-/// restore.
+/// Renews the row while the node runs, and warns if the database was replaced under the node.
 pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
     let timeline = Box::pin(timeline(pool)).await;
     if pool
@@ -98,42 +165,68 @@ pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
              incomplete. Stop all nodes, then start them again"
         );
     }
-
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::was_restored;
+    use super::{CurrentFacts, History, history_since};
+
+    /// Transaction 700 wrote this row in database 16384, on timeline 1, at 5000 ms.
+    const STORED: &[u8] = b"700 16384 1 5000";
+
+    const RESTARTED: CurrentFacts = CurrentFacts {
+        row_xmin: 700,
+        database_oid: 16384,
+        server_started_ms: 6000,
+        shows_recovery: false,
+    };
+
+    const RECOVERED: CurrentFacts = CurrentFacts {
+        shows_recovery: true,
+        ..RESTARTED
+    };
 
     #[test]
-    fn a_dump_or_a_recovery_is_a_restore_but_a_restart_or_a_failover_is_not() {
-        let stored = b"700 16384 1 5000";
-        assert!(
-            was_restored(stored, [800, 16384, 4000], Some(1)),
-            "pg_restore"
-        );
-        assert!(
-            was_restored(stored, [700, 16384, 6000], Some(2)),
-            "point-in-time recovery"
-        );
+    fn loading_a_dump_is_a_restore() {
+        let rewritten = CurrentFacts {
+            row_xmin: 800,
+            ..RESTARTED
+        };
+        assert_eq!(history_since(STORED, rewritten, Some(1)), History::Restored);
+    }
 
-        assert!(
-            !was_restored(stored, [700, 16384, 6000], Some(1)),
-            "restart"
-        );
-        assert!(
-            !was_restored(stored, [700, 16384, 4000], Some(2)),
-            "failover"
-        );
+    #[test]
+    fn a_point_in_time_recovery_is_a_restore() {
+        let history = history_since(STORED, RECOVERED, Some(2));
+        assert_eq!(history, History::Restored);
+    }
 
-        assert!(
-            !was_restored(stored, [700, 16384, 6000], None),
-            "unknown timeline"
-        );
-        assert!(
-            !was_restored(b"", [800, 16385, 6000], Some(2)),
-            "store copy"
-        );
+    #[test]
+    fn a_failover_is_not_a_restore() {
+        let running_with_inherited_settings = CurrentFacts {
+            server_started_ms: 4000,
+            ..RECOVERED
+        };
+        for standby in [RESTARTED, running_with_inherited_settings] {
+            assert_eq!(
+                history_since(STORED, standby, Some(2)),
+                History::NewTimeline
+            );
+        }
+    }
+
+    #[test]
+    fn a_restart_without_a_new_timeline_changes_nothing() {
+        for timeline in [Some(1), None] {
+            let history = history_since(STORED, RECOVERED, timeline);
+            assert_eq!(history, History::Unchanged);
+        }
+    }
+
+    #[test]
+    fn a_copied_store_is_not_a_restore() {
+        let history = history_since(b"", RECOVERED, Some(2));
+        assert_eq!(history, History::Unchanged);
     }
 }
