@@ -1,4 +1,5 @@
-//! Calls from hosted code to an agent of the same owner.
+//! Makes the calls from a hosted agent's code to other hosted agents. An agent can call only the
+//! agents that belong to the same user.
 
 use std::sync::Arc;
 
@@ -11,49 +12,20 @@ use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::hosted::storage::{Answer, Problem};
 use serde_json::json;
 use smol_str::format_smolstr;
-use tokio::sync::oneshot;
 
+use super::call_order::CallTicket;
 use super::classes::Classes;
-use super::jobs::store_unavailable;
 use super::requests::Requests;
+use super::store_errors::store_unavailable;
 use crate::ports::store::ClassOwner;
-
-/// Keeps the calls of one caller in their order until they are sent, although each runs in a task
-/// of its own.
-#[derive(Default)]
-pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
-
-/// One call's place in a [`CallOrder`]. Dropping it lets the next call proceed.
-pub(super) struct CallPlace {
-    before: Option<oneshot::Receiver<()>>,
-    _next: oneshot::Sender<()>,
-}
-
-impl CallOrder {
-    pub fn next_place(&mut self) -> CallPlace {
-        let (_next, after) = oneshot::channel();
-        CallPlace {
-            before: self.0.replace(after),
-            _next,
-        }
-    }
-}
-
-impl CallPlace {
-    async fn wait(&mut self) {
-        if let Some(before) = self.before.take() {
-            let _dropped = before.await;
-        }
-    }
-}
 
 /// Encodes a complete HTTP response as JSON.
 fn response(head: &Head, body: &[u8]) -> Json {
     let body = Body::of(body);
-    let (field, content) = body.as_text().map_or_else(
-        || ("b64", body.as_base64()),
-        |text| ("text", Some(text.into())),
-    );
+    let (field, content) = match body.as_text() {
+        Some(text) => ("text", Some(text.into())),
+        None => ("b64", body.as_base64()),
+    };
     Json::of(&json!({ "status": head.status, "headers": head.headers, field: content }))
 }
 
@@ -64,13 +36,14 @@ pub(super) struct Calls {
 }
 
 impl Calls {
+    /// Makes a call on behalf of the instance `caller`.
     pub async fn call_as_agent(
         &self,
         caller: &Key,
         mut call: Call,
-        mut place: CallPlace,
+        mut ticket: CallTicket,
     ) -> Answer {
-        place.wait().await;
+        ticket.wait().await;
         if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
             *from = format_smolstr!("{caller}");
         }
@@ -81,11 +54,14 @@ impl Calls {
             .await
             .map_err(store_unavailable)?
             .map(|class| class.owner);
-        self.call(owner.as_slice(), call, place).await
+        self.call(owner.as_slice(), call, ticket).await
     }
 
-    pub async fn call(&self, owners: &[ClassOwner], call: Call, mut place: CallPlace) -> Answer {
-        place.wait().await;
+    /// Makes a call and collects the whole response. The called class must belong to one of
+    /// `owners`.
+    pub async fn call(&self, owners: &[ClassOwner], call: Call, mut ticket: CallTicket) -> Answer {
+        ticket.wait().await;
+
         let name = &call.key.class;
         match self.classes.get(name).await.map_err(store_unavailable)? {
             Some(class) if owners.contains(&class.owner) => {}
@@ -100,27 +76,30 @@ impl Calls {
             }
         }
 
-        let mut answering = self
+        let mut parts = self
             .requests
-            .send_in_order(&call.key, call.inquiry, Some(place))
+            .send_in_order(&call.key, call.inquiry, Some(ticket))
             .await;
-        let most = self.sizes.body_bytes_max();
+
+        let body_bytes_max = self.sizes.body_bytes_max();
         let mut head = None;
         let mut value = None;
         let mut body = Vec::new();
 
         loop {
-            match answering.next().await {
-                part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > most => {
-                    return Err(format!("the called agent's response is too large. A response to another agent must be at most {most} bytes").into());
+            match parts.next().await {
+                part @ (Part::Body(_) | Part::Value(_))
+                    if body.len() + part.bytes() > body_bytes_max =>
+                {
+                    return Err(format!("the called agent's response is too large. A response to another agent must be at most {body_bytes_max} bytes").into());
                 }
-                Part::Head(given) => head = Some(given),
-                Part::Value(given) | Part::Chunk(given) => value = Some(given),
-                Part::Body(more) => body.extend_from_slice(more.as_bytes()),
+                Part::Head(response_head) => head = Some(response_head),
+                Part::Value(json) | Part::Chunk(json) => value = Some(json),
+                Part::Body(bytes) => body.extend_from_slice(bytes.as_bytes()),
                 Part::End => return Ok(head.map(|head| response(&head, &body)).or(value)),
-                Part::Failed(failure, why) => {
+                Part::Failed(failure, message) => {
                     return Err(Problem {
-                        why: why.into_owned(),
+                        why: message.into_owned(),
                         retry: failure.is_retryable(),
                     });
                 }

@@ -1,9 +1,10 @@
-//! This node's cache of the owner and access rule of each agent class. Whoever was admitted under a
-//! former owner or a more open rule is cut off when the cache learns of the change.
+//! Caches who owns each class of hosted agents and who may connect to it, and transfers and deletes
+//! classes. When the cache learns of a new owner or a stricter access rule, it disconnects the
+//! clients that were admitted before.
 //!
-//! A transfer or deletion first gives the class to nobody and waits until every node has cut off
-//! its hosts, clients and calls. So nothing that the former owner has begun can reach the new
-//! owner's code.
+//! A transfer or a deletion first assigns the class to nobody, and then waits until every node has
+//! disconnected the class's hosts, clients and calls. Nothing that the former owner started can
+//! therefore reach the new owner's code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +21,13 @@ use crate::ports::store::{AgentClass, ClassOwner, StoreError, StoreResult};
 use crate::runtime;
 use crate::runtime::cache::Cache;
 
-/// Cache lifetime.
 const FRESH_MS: u64 = 1_000;
-/// A class that is evicted would miss its next change, so this is far above what a node serves at
-/// once.
+/// An evicted class would miss its next change, so this limit is far above the number of classes
+/// that a node serves at once.
 const CLASSES_MAX: usize = 1 << 20;
 const NOBODY: ClassOwner = [0; 16];
-/// Longer than a node takes to refresh its cache of classes and then to check its hosts.
+/// How long to wait until every node has noticed a change. A node first refreshes its cache of
+/// classes, and then checks its hosts.
 const NOTICED_WITHIN: Duration = Duration::from_secs(3);
 const ROWS_PER_TRANSACTION: usize = 1_000;
 
@@ -42,36 +43,38 @@ pub struct Classes {
 impl Classes {
     pub(super) fn new(
         context: Arc<Context>,
-        seats: Arc<Seats>,
+        client_sessions: Arc<Seats>,
         requests: Arc<Requests>,
         offers: Arc<Offers>,
     ) -> Self {
         Self {
             context,
-            seats,
+            seats: client_sessions,
             requests,
             offers,
             cache: Cache::new(CLASSES_MAX),
         }
     }
 
-    /// Returns a class if it was ever hosted or reserved. Serves a stale entry while the store is
-    /// unavailable.
+    /// Returns a class if it was ever hosted or reserved. While the store is unavailable, a stale
+    /// cache entry is returned.
     ///
     /// # Errors
-    /// The store is unavailable and the class is not cached.
+    /// Fails if the store is unavailable and the class is not cached.
     pub async fn get(&self, name: &str) -> StoreResult<Option<AgentClass>> {
         let now_ms = self.context.environment.monotonic_ms();
         let mut is_fresh = false;
-        let known = self.cache.with(&name.into(), |(class, at_ms)| {
-            is_fresh = now_ms < *at_ms + FRESH_MS;
-            // One caller refreshes; the others use the stale entry meanwhile.
-            *at_ms = if is_fresh { *at_ms } else { now_ms };
+        let cached = self.cache.with(&name.into(), |(class, read_at_ms)| {
+            is_fresh = now_ms < *read_at_ms + FRESH_MS;
+            // Only one caller refreshes the entry. The others use the stale entry in the meantime.
+            if !is_fresh {
+                *read_at_ms = now_ms;
+            }
             class.clone()
         });
 
         if is_fresh {
-            return Ok(known);
+            return Ok(cached);
         }
 
         match self.context.store.agent_class(name.into()).await {
@@ -79,32 +82,37 @@ impl Classes {
                 self.update(name, class.clone());
                 Ok(class)
             }
-            Err(error) => known.map(Some).ok_or(error),
+            Err(error) => cached.map(Some).ok_or(error),
         }
     }
 
-    /// Updates the cache with what the store has under a name.
+    /// Updates the cache with a class that was read from the store. If the owner has changed or the
+    /// access rule is stricter, the class's clients are disconnected.
     pub(super) fn update(&self, name: &str, class: Option<AgentClass>) {
-        let now = class.as_ref().map(|class| (class.owner, class.access));
-        let before = match class {
+        let current = class.as_ref().map(|class| (class.owner, class.access));
+        let previous = match class {
             Some(class) => self.cache.insert(
                 name.into(),
                 (class, self.context.environment.monotonic_ms()),
             ),
             None => self.cache.remove(&name.into()),
         };
-        let Some((before, _)) = before else { return };
-        let is_same_owner = now.is_some_and(|(owner, _)| owner == before.owner);
+        let Some((previous, _)) = previous else {
+            return;
+        };
+
+        let is_same_owner = current.is_some_and(|(owner, _)| owner == previous.owner);
         if !is_same_owner {
             self.requests.fail_class(name);
         }
 
-        if !is_same_owner || now.is_some_and(|(_, access)| access > before.access) {
+        let is_stricter = current.is_some_and(|(_, access)| access > previous.access);
+        if !is_same_owner || is_stricter {
             self.seats.close_class(name);
         }
     }
 
-    /// Keeps the classes of this node's clients and requests fresh.
+    /// Refreshes the classes that this node's clients and requests are using.
     pub(super) fn refresh(self: &Arc<Self>) {
         let mut names = self.requests.classes();
         names.extend(self.seats.classes());
@@ -115,7 +123,8 @@ impl Classes {
         let classes = self.clone();
         runtime::spawn(async move {
             for name in names {
-                let _next_time = classes.get(&name).await;
+                // If this fails, the next refresh tries again.
+                let _ = classes.get(&name).await;
             }
         });
     }
@@ -128,8 +137,9 @@ impl Classes {
         self.context.store.classes_of(owner).await
     }
 
-    /// `owner` may be an agent's id: the class then goes to that agent's user, if it has one. With
-    /// `keep_access`, instances that change their owner stay behind the access rule that they had.
+    /// Assigns a class to a new owner. If `owner` is an agent's id, the class goes to that agent's
+    /// user, if it has one. With `keep_access`, existing instances stay protected by their previous
+    /// access rule, even if the new owner's code declares a more open rule.
     pub async fn assign(
         &self,
         name: SmolStr,
@@ -151,28 +161,22 @@ impl Classes {
             }
         }
 
-        self.set_owner(
-            name,
-            owner,
-            if keep_access {
-                access_min
-            } else {
-                Access::Anyone
-            },
-        )
-        .await
+        let access_min = if keep_access {
+            access_min
+        } else {
+            Access::Anyone
+        };
+        self.set_owner(name, owner, access_min).await
     }
 
     /// Deletes a class with all its instances, which frees its name.
     pub async fn delete(&self, name: SmolStr) -> StoreResult<()> {
         let store = &self.context.store;
-        self.vacate(
-            &store
-                .agent_class(name.clone())
-                .await?
-                .ok_or(StoreError::NotFound)?,
-        )
-        .await?;
+        let class = store
+            .agent_class(name.clone())
+            .await?
+            .ok_or(StoreError::NotFound)?;
+        self.vacate(&class).await?;
 
         while store
             .purge_class(name.clone(), ROWS_PER_TRANSACTION)
@@ -184,13 +188,15 @@ impl Classes {
         Ok(())
     }
 
-    /// Takes a class from its owner. Returns the access rule that its instances need.
+    /// Takes a class away from its owner, and waits until all nodes have noticed. Returns the
+    /// access rule that protects the class's remaining instances.
     async fn vacate(&self, class: &AgentClass) -> StoreResult<Access> {
         let access = self.offers.access(class);
         self.set_owner(class.name.clone(), NOBODY, access).await?;
         tokio::time::sleep(NOTICED_WITHIN).await;
-        let left = self.context.store.agent_class(class.name.clone()).await?;
-        Ok(if left.is_some_and(|left| left.instances > 0) {
+
+        let stored = self.context.store.agent_class(class.name.clone()).await?;
+        Ok(if stored.is_some_and(|class| class.instances > 0) {
             access
         } else {
             Access::Anyone
@@ -212,7 +218,8 @@ impl Classes {
         Ok(class)
     }
 
-    /// The user with this id or this agent, or else the agent itself.
+    /// Resolves an id to the owner of a class. A user's id stays as it is. An agent's id becomes
+    /// the id of the agent's user, if it has one.
     async fn user_behind(&self, id: ClassOwner) -> StoreResult<ClassOwner> {
         let store = &self.context.store;
         match store.agent(AgentId::from_bytes(id)).await {

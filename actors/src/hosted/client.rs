@@ -1,4 +1,5 @@
-//! The socket of one client of an instance.
+//! The WebSocket of one client of a hosted agent. Incoming messages are passed to the client's
+//! session, which routes them to the node that runs the agent.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -6,23 +7,24 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::CredentialId;
+use muster_protocol::hosted::client::is_large_state;
 use muster_protocol::hosted::edge::Profile;
 use muster_protocol::hosted::event::{Body, Closed, Event, Headers};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::limits::{Limits, Tenant};
-use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
+use muster_protocol::wire::websocket::{CloseCode, Opcode, encoder};
 use parking_lot::Mutex;
 
 use super::Hosted;
-use super::seats::{Peer, Seat, Seats};
+use super::seats::{Seat, Seats, SessionOutput};
 use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outcome, Sink};
 
-/// The close code of a peer that gave none.
+/// The WebSocket close code that means that the client sent no code.
 const NO_STATUS: u16 = 1005;
 
 pub struct Client {
@@ -34,10 +36,11 @@ pub struct Client {
     closed: OnceLock<Closed>,
     registered: OnceLock<Registered>,
     message_bytes_max: usize,
-    /// The newest state, while the client is still reading earlier frames.
+    /// The latest large state frame, while it waits for the client to read earlier frames.
     unsent_state: Mutex<Option<Bytes>>,
 }
 
+/// The result of a client's successful handshake.
 pub struct NewClient {
     pub key: Key,
     /// Parsed from the request URL.
@@ -45,13 +48,14 @@ pub struct NewClient {
     pub headers: Headers,
     pub address: IpAddr,
     pub sizes: Sizes,
-    /// Set if the class requires a credential. The connection closes when the credential ends.
+    /// The client's identity and its connection permit, if the class requires a credential. The
+    /// connection closes when the credential is revoked or expires.
     pub credential: Option<(Principal, Place)>,
 }
 
 impl Client {
     #[must_use]
-    pub fn start(hosted: &Hosted, newcomer: NewClient, sink: Arc<Sink>) -> Arc<Self> {
+    pub fn start(hosted: &Hosted, admission: NewClient, sink: Arc<Sink>) -> Arc<Self> {
         let NewClient {
             key,
             profile,
@@ -59,15 +63,10 @@ impl Client {
             address,
             sizes,
             credential,
-        } = newcomer;
+        } = admission;
 
-        let client = Arc::new_cyclic(|myself| Self {
-            seat: Seat::new(
-                hosted.relay.number(),
-                key,
-                profile,
-                Peer::Socket(myself.clone()),
-            ),
+        let client = Arc::new_cyclic(|myself: &Weak<Self>| Self {
+            seat: Seat::new(hosted.relay.number(), key, profile, myself.clone()),
             sink,
             life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
             closed: OnceLock::new(),
@@ -78,9 +77,10 @@ impl Client {
         });
 
         hosted.core.metrics.sockets.inc();
-        let (principal, place) = credential.unzip();
+        let (principal, permit) = credential.unzip();
 
-        // Register anonymous clients too, so that idle sweeps and draining cover them.
+        // Anonymous clients are registered too, so that they are closed when they are idle and when
+        // the node shuts down.
         let principal = principal.unwrap_or_else(|| Principal {
             credential: CredentialId::from_bytes([0; 16]),
             kind: CredentialKind::Session,
@@ -94,12 +94,13 @@ impl Client {
         });
 
         let connection: Weak<Self> = Arc::downgrade(&client);
-        let _once = client.registered.set(
-            hosted
-                .core
-                .connections
-                .register_in(place, &principal, connection),
-        );
+        let registration = hosted
+            .core
+            .connections
+            .register_in(permit, &principal, connection);
+        // This is the only code that sets the cell, so setting it cannot fail.
+        let _ = client.registered.set(registration);
+
         hosted.seats.add(&client.seat, Event::Connect(headers));
         client
     }
@@ -121,21 +122,21 @@ impl Client {
         }
     }
 
-    pub(super) fn write(&self, frame: &Bytes) {
+    fn write(&self, frame: &Bytes) {
         self.flush_state();
         self.write_now(frame);
     }
 
-    /// Like [`Self::write`], but the next state replaces this one if it has to wait.
-    pub(super) fn write_state(self: &Arc<Self>, frame: &Bytes) {
+    /// Writes a state frame once the client has read the earlier frames. If a newer state arrives
+    /// first, only the newer state is written.
+    fn write_state(self: &Arc<Self>, frame: &Bytes) {
         let superseded = self.unsent_state.lock().replace(frame.clone());
         if superseded.is_none() {
             let client = Arc::downgrade(self);
             self.sink.when_drained(Box::new(move || {
-                client
-                    .upgrade()
-                    .iter()
-                    .for_each(|client| client.flush_state())
+                if let Some(client) = client.upgrade() {
+                    client.flush_state();
+                }
             }));
         }
     }
@@ -149,29 +150,54 @@ impl Client {
     }
 
     fn write_now(&self, frame: &Bytes) {
-        if self
+        let outcome = self
             .sink
-            .write(Class::Broadcast, std::slice::from_ref(frame))
-            == Outcome::Full
-        {
+            .write(Class::Broadcast, std::slice::from_ref(frame));
+        if outcome == Outcome::Full {
             self.end(CloseCode::Overloaded, "the client is reading too slowly");
         }
     }
 
+    /// Records why the connection closed, unless a reason has already been recorded.
     fn record_close(&self, code: u16, reason: &str, is_error: bool) {
-        let _first = self.closed.set(Closed {
+        let _ = self.closed.set(Closed {
             code,
             reason: reason.into(),
             clean: !is_error,
             is_error,
         });
     }
+}
 
-    /// Closes the connection with the instance's code and reason.
-    pub(super) fn close_as(&self, code: u16, reason: &str) {
+impl SessionOutput for Client {
+    fn write_message(self: Arc<Self>, body: &Body, shared_frame: &mut Option<Bytes>) {
+        let frame = shared_frame.get_or_insert_with(|| {
+            let opcode = match body {
+                Body::Text(_) => Opcode::Text,
+                Body::Binary(_) => Opcode::Binary,
+            };
+            encoder::frame(opcode, body.as_bytes())
+        });
+
+        if body.as_text().is_some_and(is_large_state) {
+            self.write_state(frame);
+        } else {
+            self.write(frame);
+        }
+    }
+
+    fn close_with(&self, code: u16, reason: &str) {
         self.record_close(code, reason, false);
         self.flush_state();
         self.sink.close_as(code, reason);
+    }
+
+    fn resume_reading(&self) {
+        self.sink.wake();
+    }
+
+    fn is_tunnel(&self) -> bool {
+        false
     }
 }
 
@@ -198,12 +224,13 @@ impl Connection for Client {
     fn end_if_idle(&self, now_ms: u64) {
         let timeout_ms = self.limits().socket_idle_timeout_ms;
         if !self.seats.may_read(&self.seat) {
-            // A client paused by backpressure is not idle. It is still pinged, since a write
-            // detects a dead peer.
+            // A client that is paused by backpressure is not idle. Backdating its last activity
+            // still causes pings, which detect a dead connection.
             self.life.heard(now_ms.saturating_sub(timeout_ms / 2));
         }
+
         if self.life.is_idle(&self.sink, now_ms, timeout_ms) {
-            let _first = self.closed.set(Closed::abnormal());
+            let _ = self.closed.set(Closed::abnormal());
             self.sink.close(CloseCode::ProtocolError, "idle timeout");
         }
     }
@@ -230,7 +257,7 @@ impl SocketHandler for Client {
         }
     }
 
-    /// Backpressure: `false` while the instance or the client is not keeping up.
+    /// Reading pauses while the instance or the client is not keeping up.
     fn may_read(&self) -> bool {
         self.seats.may_read(&self.seat)
             && self.sink.backlog() <= self.limits().outbound_queue_bytes_max
@@ -269,9 +296,8 @@ impl SocketHandler for Client {
             .metrics
             .count_close(self.sink.close_code());
         self.sink.kill();
-        self.seats.forward(
-            &self.seat,
-            Event::Closed(self.closed.get_or_init(Closed::abnormal).clone()),
-        );
+
+        let closed = self.closed.get_or_init(Closed::abnormal).clone();
+        self.seats.forward(&self.seat, Event::Closed(closed));
     }
 }

@@ -1,9 +1,9 @@
-//! Moves instances between owners when cluster membership changes.
+//! Moves hosted agent instances between nodes when the cluster's membership changes.
 //!
-//! The store's epochs make a move safe; the handover hides it from clients. For a while after each
-//! change, a node delays starting an instance until the former owner has stopped it and all edges
-//! have reattached their clients, so that no handler is interrupted and no client misses a
-//! broadcast.
+//! A move is always safe, because the store rejects writes from the former owner node. This module
+//! additionally hides the move from clients. For a while after each change, a node delays starting
+//! an instance until the former owner has stopped it and all nodes have reattached its clients. No
+//! handler is then interrupted, and no client misses a broadcast.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,15 +25,22 @@ use crate::runtime::node_replies::Replies;
 const BEHIND_MS: u64 = 3_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const REPLY_WITHIN: Duration = Duration::from_secs(1);
-/// How long a lost node's expelled clients are remembered, to notify it if it returns.
+/// How long to remember the clients that must be disconnected if their unreachable node returns.
 const EXPELLED_KEPT_MS: u64 = 3_600_000;
 
 pub(super) struct Handovers {
     relay: Arc<Relay>,
+    /// Until this time, a node checks with the other nodes before it starts an instance.
     unsettled_until_ms: AtomicU64,
     pub replies: Replies<Handover>,
-    /// Per lost node: the time of the first expulsion, and the expelled clients.
-    expelled: Mutex<HashMap<NodeKey, (u64, Vec<u64>)>>,
+    /// The disconnects that could not be sent, by the node that holds the sockets.
+    expelled: Mutex<HashMap<NodeKey, UnsentDisconnects>>,
+}
+
+struct UnsentDisconnects {
+    /// When the first disconnect failed.
+    since_ms: u64,
+    client_ids: Vec<u64>,
 }
 
 impl Handovers {
@@ -46,7 +53,7 @@ impl Handovers {
         }
     }
 
-    /// Starts the period in which claims wait for the other nodes.
+    /// Starts the period in which starting an instance waits for the other nodes.
     pub fn members_changed(&self) {
         let now_ms = self.relay.context.environment.monotonic_ms();
         self.unsettled_until_ms.store(
@@ -55,41 +62,49 @@ impl Handovers {
         );
         self.expelled
             .lock()
-            .retain(|_, (since_ms, _)| now_ms < *since_ms + EXPELLED_KEPT_MS);
+            .retain(|_, unsent| now_ms < unsent.since_ms + EXPELLED_KEPT_MS);
     }
 
-    /// Repeats the expulsions that did not reach a node.
+    /// Resends the disconnects that did not reach a node.
     pub fn node_up(&self, node: &NodeKey) {
-        let Some((_, clients)) = self.expelled.lock().remove(node) else {
+        let Some(unsent) = self.expelled.lock().remove(node) else {
             return;
         };
-        clients
-            .into_iter()
-            .for_each(|client| self.expel(node.clone(), client));
+        for client_id in unsent.client_ids {
+            self.expel(node.clone(), client_id);
+        }
     }
 
-    pub fn expel(&self, node: NodeKey, client: u64) {
+    /// Closes a client's socket on `node`. If the node is unreachable, this is repeated when the
+    /// node returns.
+    pub fn expel(&self, node: NodeKey, client_id: u64) {
         let messages = [
             ToEdge::Close(CloseCode::Restart.number(), MESSAGE_LOST.into()),
             ToEdge::Gone,
         ];
-        let mut expelled = self.expelled.lock();
-        if !messages
+        let mut unsent_disconnects = self.expelled.lock();
+        let is_sent = messages
             .into_iter()
-            .all(|message| self.relay.send(&node, Relayed::Client(client, message)))
-        {
+            .all(|message| self.relay.send(&node, Relayed::Client(client_id, message)));
+
+        if !is_sent {
             let now_ms = self.relay.context.environment.monotonic_ms();
-            let (_, clients) = expelled.entry(node).or_insert((now_ms, Vec::new()));
-            clients.push(client);
+            let unsent = unsent_disconnects.entry(node).or_insert(UnsentDisconnects {
+                since_ms: now_ms,
+                client_ids: Vec::new(),
+            });
+            unsent.client_ids.push(client_id);
         }
     }
 
-    /// Waits until other nodes have released an instance. Returns whether this node may claim it.
+    /// Waits until the other nodes have released an instance. Returns whether this node may start
+    /// it.
     pub async fn may_claim(&self, key: &Key) -> bool {
         let now_ms = || self.relay.context.environment.monotonic_ms();
-        let latest_ms = self.unsettled_until_ms.load(Ordering::Relaxed);
+        let unsettled_until_ms = self.unsettled_until_ms.load(Ordering::Relaxed);
         let mut deadline_ms = now_ms() + BEHIND_MS;
-        while now_ms() < deadline_ms.min(latest_ms) && self.relay.owns(key) {
+
+        while now_ms() < deadline_ms.min(unsettled_until_ms) && self.relay.owns(key) {
             let members = self.relay.context.cluster.members().borrow().clone();
             let mut is_done = true;
             for member in members.nodes.iter().filter(|member| !member.suspect) {
@@ -106,19 +121,21 @@ impl Handovers {
             tokio::time::sleep(RETRY_DELAY).await;
         }
 
-        // An isolated node would steal instances from nodes that are alive but unreachable.
+        // A node that is cut off from the cluster must not take instances from nodes that are still
+        // running them.
         let is_isolated = self.relay.context.cluster.members().borrow().isolated;
         !is_isolated && self.relay.owns(key)
     }
 
     async fn request(&self, node: &NodeKey, key: &Key) -> Handover {
-        let number = self.relay.number();
+        let request_id = self.relay.number();
         let send = || {
-            self.relay.send(node, Relayed::Gather(key.clone(), number));
+            self.relay
+                .send(node, Relayed::Gather(key.clone(), request_id));
             1
         };
         self.replies
-            .collect(number, REPLY_WITHIN, send)
+            .collect(request_id, REPLY_WITHIN, send)
             .await
             .pop()
             .unwrap_or(Handover::Behind)

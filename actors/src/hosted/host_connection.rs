@@ -1,67 +1,48 @@
-//! One connection of a host.
+//! One WebSocket connection of a host, which is a process that runs the code of hosted agents. This
+//! module handles the handshake, and then passes the host's frames to its session.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use muster_protocol::agents::account::Principal;
-use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::hosted::frame::{self, FromHost, Hello, ToHost};
+use muster_protocol::hosted::frame::{self, FromHost, Hello};
 use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::limits::{Limits, Tenant};
+use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
-use muster_protocol::wire::websocket::{CloseCode, encoder};
 
 use super::Hosted;
 use super::host::Host;
+pub use super::host::Identity;
+use super::host_socket::HostSocket;
 use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
-use crate::egress::SinkLimits;
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Sink};
-use crate::ports::store::{ClassOwner, StoreError};
+use crate::egress::{Sink, SinkLimits};
+use crate::ports::store::StoreError;
 use crate::runtime::span;
-
-#[derive(Clone)]
-pub struct Identity {
-    pub principal: Principal,
-    pub agent: AgentId,
-    /// The owner of the host's agent. That user's other agents may host the same classes.
-    pub user: Option<UserId>,
-}
-
-impl Identity {
-    /// The owners whose classes it may host. An unowned class goes to the first.
-    pub(super) fn owners(&self) -> Vec<ClassOwner> {
-        self.user
-            .map(|user| *user.as_bytes())
-            .into_iter()
-            .chain([*self.agent.as_bytes()])
-            .collect()
-    }
-}
 
 pub struct Line {
     hosted: Arc<Hosted>,
     identity: Identity,
-    pub sink: Arc<Sink>,
-    pub life: PeerLiveness,
+    socket: Arc<HostSocket>,
     has_hello: AtomicBool,
+    /// The session, once the handshake has succeeded.
     host: OnceLock<Arc<Host>>,
     registered: OnceLock<Registered>,
 }
 
 impl Line {
-    /// Registers a new connection in its reserved `place`.
+    /// Registers a new connection, using the permit that was reserved for it.
     #[must_use]
     pub fn start(
         hosted: &Arc<Hosted>,
         identity: Identity,
-        place: Place,
+        permit: Place,
         sink: Arc<Sink>,
     ) -> Arc<Self> {
-        let line = Arc::new(Self {
-            sink,
-            life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
+        let liveness = PeerLiveness::new(hosted.core.environment.monotonic_ms());
+        let connection = Arc::new(Self {
+            socket: Arc::new(HostSocket { sink, liveness }),
             has_hello: AtomicBool::new(false),
             host: OnceLock::new(),
             registered: OnceLock::new(),
@@ -70,40 +51,36 @@ impl Line {
         });
 
         hosted.core.metrics.sockets.inc();
-        let connection: Weak<Self> = Arc::downgrade(&line);
-        let registered =
+        let weak: Weak<Self> = Arc::downgrade(&connection);
+        let registration =
             hosted
                 .core
                 .connections
-                .register_in(Some(place), &line.identity.principal, connection);
-        let _once = line.registered.set(registered);
-        line
+                .register_in(Some(permit), &connection.identity.principal, weak);
+        // This is the only code that sets the cell, so setting it cannot fail.
+        let _ = connection.registered.set(registration);
+        connection
     }
 
-    pub(super) fn silent_ms(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(self.life.heard_at_ms())
-    }
-
-    /// Writes a frame outside the session's acknowledged sequence.
-    pub(super) fn write(&self, frame: &ToHost<'_>) {
-        self.sink
-            .write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
-    }
-
-    pub(super) fn belong_to(&self, host: &Arc<Host>) {
-        let _once = self.host.set(host.clone());
+    /// Attaches this connection to a session. Returns `false` if the session cannot be resumed.
+    fn attach_to(&self, host: &Arc<Host>, frames_received: Option<u64>) -> bool {
+        host.attach(&self.socket, frames_received, || {
+            self.host.get_or_init(|| host.clone());
+        })
     }
 
     fn act(self: &Arc<Self>, frame: FromHost, text: &str) -> Result<(), &'static str> {
         match (self.host.get(), frame) {
-            (Some(host), frame) => host.handle_frame(self, frame, text),
+            (Some(host), frame) => host.handle_frame(&self.socket, frame, text),
             (None, FromHost::Hello(hello)) if !self.has_hello.swap(true, Ordering::AcqRel) => {
-                let line = self.clone();
+                let connection = self.clone();
                 span::spawn(async move {
-                    line.begin(hello).await;
+                    connection.begin(hello).await;
                     // The connection may have closed before it was attached to the session.
-                    if let Some(host) = line.host.get().filter(|_| line.sink.is_closed()) {
-                        host.detach(&line);
+                    if let Some(host) = connection.host.get()
+                        && connection.socket.sink.is_closed()
+                    {
+                        host.detach(&connection.socket);
                     }
                 });
                 Ok(())
@@ -114,18 +91,20 @@ impl Line {
         }
     }
 
+    /// Resumes the host's session if possible. Otherwise, checks that the host may run its classes,
+    /// and starts a new session.
     async fn begin(self: &Arc<Self>, hello: Hello) {
         let hosted = &self.hosted;
-        if let Some((session, got)) = &hello.resume
+        if let Some((session, frames_received)) = &hello.resume
             && let Some(host) = hosted.hosts.find(session)
             && host.identity.principal.credential == self.identity.principal.credential
-            && host.attach(self, Some(*got))
+            && self.attach_to(&host, Some(*frames_received))
         {
             return;
         }
 
         let owners = self.identity.owners();
-        let most = hosted.core.limits.hosted_classes_per_owner_max;
+        let classes_max = hosted.core.limits.hosted_classes_per_owner_max;
         for frame::Class {
             class: name,
             access,
@@ -136,7 +115,7 @@ impl Line {
                 .hosted
                 .core
                 .store
-                .claim_class(name.clone(), *access, owners.clone(), most)
+                .claim_class(name.clone(), *access, owners.clone(), classes_max)
                 .await
             {
                 Ok(class) if owners.contains(&class.owner) => {
@@ -154,7 +133,7 @@ impl Line {
                     return self.close(
                         CloseCode::ForeignClass,
                         &format!(
-                            "an owner can have at most {most} classes (`limits.hosted_classes_per_owner_max`)"
+                            "an owner can have at most {classes_max} classes (`limits.hosted_classes_per_owner_max`)"
                         ),
                     );
                 }
@@ -168,16 +147,16 @@ impl Line {
             }
         }
 
-        if let Some(taken) = hello
+        if let Some(conflicting) = hello
             .classes
             .iter()
             .find(|class| hosted.offers.is_of_other_project(class))
         {
-            let why = format!(
+            let reason = format!(
                 "another project hosts {}. Use `--prefix` to make class names unique",
-                taken.class
+                conflicting.class
             );
-            return self.close(CloseCode::ForeignClass, &why);
+            return self.close(CloseCode::ForeignClass, &reason);
         }
 
         let Ok(sizes) = hosted.sizes().await else {
@@ -187,9 +166,10 @@ impl Line {
             );
         };
 
-        let host = Host::new(&hosted.hosts, self.identity.clone(), hello, sizes);
-        hosted.hosts.add(&host);
-        host.attach(self, None);
+        let host = hosted
+            .hosts
+            .create_session(self.identity.clone(), hello, sizes);
+        self.attach_to(&host, None);
     }
 }
 
@@ -202,7 +182,7 @@ impl Drop for Line {
 impl Connection for Line {
     fn describe(&self) -> Description {
         Description {
-            queued_bytes: self.sink.queued_bytes(),
+            queued_bytes: self.socket.sink.queued_bytes(),
             ..Description::of("host")
         }
     }
@@ -213,8 +193,8 @@ impl Connection for Line {
                 let hosted = self.hosted.clone();
                 let host = host.clone();
                 span::spawn(async move {
-                    // With no other node to move to, keep the host until it has seen its clients'
-                    // close events.
+                    // If there is no other node to move to, the host stays until its code has
+                    // handled the close events of its clients.
                     if hosted.core.cluster.others().is_empty() {
                         hosted.seats.emptied().await;
                     }
@@ -227,7 +207,7 @@ impl Connection for Line {
 
     fn end_if_idle(&self, now_ms: u64) {
         if !self.has_hello.load(Ordering::Acquire)
-            && self.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
+            && self.socket.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
         {
             self.close(
                 CloseCode::Disconnected,
@@ -242,22 +222,23 @@ impl Connection for Line {
 }
 
 impl SocketHandler for Line {
-    /// Requests that hold shares wait for a host's answers.
+    /// A host's frames take no permit from the memory budget for large messages. Requests that hold
+    /// those permits wait for the host's responses, so taking one could deadlock.
     fn tenant(&self, _anonymous: Tenant) -> Option<Tenant> {
         None
     }
 
-    /// Leaves room for acknowledgements behind a frame of maximum size.
+    /// Reserves enough capacity for acknowledgements to follow a frame of the maximum size.
     fn sink_limits(limits: &Limits) -> SinkLimits {
         SinkLimits::from(limits).with_reserve(Sizes::of(limits).frame_bytes_max().saturating_mul(2))
     }
 
     fn sink(&self) -> &Arc<Sink> {
-        &self.sink
+        &self.socket.sink
     }
 
     fn life(&self) -> &PeerLiveness {
-        &self.life
+        &self.socket.liveness
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
@@ -267,13 +248,15 @@ impl SocketHandler for Line {
         }
     }
 
-    /// Backpressure: `false` while the host's instances or their owners are not keeping up.
+    /// Reading pauses while the host's instances or their owner nodes are not keeping up.
     fn may_read(&self) -> bool {
         self.host.get().is_none_or(|host| host.may_read())
     }
 
     fn heard(&self) {
-        self.life.heard(self.hosted.core.environment.monotonic_ms());
+        self.socket
+            .liveness
+            .heard(self.hosted.core.environment.monotonic_ms());
     }
 
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
@@ -281,9 +264,9 @@ impl SocketHandler for Line {
             .host
             .get()
             .map_or(Sizes::OF_OLDER_NODES, |host| host.sizes);
-        let done =
+        let result =
             frame::read(text, sizes).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
-        if let Err(problem) = done {
+        if let Err(problem) = result {
             self.close(CloseCode::ProtocolError, &problem);
         }
         Ok(())
@@ -293,20 +276,24 @@ impl SocketHandler for Line {
         Err("a host must send text frames, not binary frames")
     }
 
-    /// Ends the connection and its session, since resuming would resend the same frames.
+    /// Ends the session too, because a resumed session would resend the frames that caused the
+    /// error.
     fn close(&self, code: CloseCode, reason: &str) {
-        self.sink.close(code, reason);
+        self.socket.sink.close(code, reason);
         if let Some(host) = self.host.get() {
             host.lose();
         }
     }
 
-    /// The session may still be resumed.
+    /// Detaches the connection from its session, which the host may still resume.
     fn finish(&self) {
-        self.hosted.core.metrics.count_close(self.sink.close_code());
-        self.sink.kill();
+        self.hosted
+            .core
+            .metrics
+            .count_close(self.socket.sink.close_code());
+        self.socket.sink.kill();
         if let Some(host) = self.host.get() {
-            host.detach(self);
+            host.detach(&self.socket);
         }
     }
 }

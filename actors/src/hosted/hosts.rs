@@ -1,35 +1,39 @@
-//! The hosts that are connected to this node, which it announces to all nodes.
+//! Tracks the hosts (processes that run hosted agents) that are connected to this node, and
+//! announces them to all nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
+use muster_protocol::hosted::frame::Hello;
 use muster_protocol::hosted::relay::{HostNews, HostOrder, Offer, Relayed};
+use muster_protocol::hosted::sizes::Sizes;
 use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
 
 use super::calls::Calls;
 use super::gauge_value;
-use super::host::Host;
+use super::host::{Host, HostServices, HostSessionListener, Identity};
 use super::instances::Instances;
 use super::relay::Relay;
 use super::seats::Seats;
 
 pub(super) struct Hosts {
-    pub relay: Arc<Relay>,
-    pub instances: Arc<Instances>,
-    pub calls: Arc<Calls>,
-    pub seats: Arc<Seats>,
+    relay: Arc<Relay>,
+    services: Arc<HostServices>,
     here: RwLock<HashMap<SmolStr, Arc<Host>>>,
-    /// The last announcement to other nodes. Held while sending, which preserves order.
+    /// The last announcement to the other nodes. The lock is held while sending, which keeps
+    /// announcements in order.
     announced: Mutex<Announced>,
 }
 
 #[derive(Default)]
 struct Announced {
     offers: Vec<Offer>,
-    /// Whether instances were placed since then, so that their owners hold estimated counts.
+    /// Whether instances have been placed since the announcement. Their owner nodes have then
+    /// adjusted their own copies of the counts, and need a new announcement even if nothing changed
+    /// here.
     is_outdated: bool,
 }
 
@@ -38,13 +42,17 @@ impl Hosts {
         relay: Arc<Relay>,
         instances: Arc<Instances>,
         calls: Arc<Calls>,
-        seats: Arc<Seats>,
+        client_sessions: Arc<Seats>,
     ) -> Self {
-        Self {
-            relay,
+        let services = HostServices {
+            relay: relay.clone(),
             instances,
             calls,
-            seats,
+            client_sessions,
+        };
+        Self {
+            relay,
+            services: Arc::new(services),
             here: RwLock::default(),
             announced: Mutex::default(),
         }
@@ -58,7 +66,7 @@ impl Hosts {
         self.here.read().values().cloned().collect()
     }
 
-    /// Lets all nodes know which hosts are here, if that has changed.
+    /// Sends the list of this node's hosts to all nodes, if it has changed.
     pub fn announce(&self) {
         let mut announced = self.announced.lock();
         let offers: Vec<Offer> = self.all_here().iter().map(|host| host.offer()).collect();
@@ -81,47 +89,53 @@ impl Hosts {
         }
     }
 
-    pub fn add(&self, host: &Arc<Host>) {
+    pub fn create_session(
+        self: &Arc<Self>,
+        identity: Identity,
+        hello: Hello,
+        sizes: Option<Sizes>,
+    ) -> Arc<Host> {
+        let host = Host::new(self.services.clone(), self.clone(), identity, hello, sizes);
         self.here.write().insert(host.session.clone(), host.clone());
+        host
     }
 
-    pub fn remove(&self, host: &Host) {
-        self.here.write().remove(&host.session);
-        self.announce();
-    }
-
-    pub fn handle_order(&self, owner: &NodeKey, session: &str, start: u64, order: HostOrder) {
+    /// Handles a command from the node that owns an instance.
+    pub fn handle_order(&self, owner: &NodeKey, session: &str, run_id: u64, command: HostOrder) {
         let host = self.find(session);
-        let HostOrder::Place(key) = order else {
+        let HostOrder::Place(key) = command else {
             if let Some(host) = host {
-                host.handle_order(start, order);
+                host.handle_order(run_id, command);
             }
             return;
         };
 
-        let is_taken = host.is_some_and(|host| host.reserve(start, owner, &key));
+        let is_reserved = host.is_some_and(|host| host.reserve(run_id, owner, &key));
         self.announced.lock().is_outdated = true;
-        if !is_taken {
-            // Announce the real load first, or the owner would pick the same host again.
+        if !is_reserved {
+            // The real load is announced first. Otherwise the owner would pick the same host again.
             self.announce();
             self.relay
-                .send(owner, Relayed::Start(key, start, HostNews::Lost));
+                .send(owner, Relayed::Start(key, run_id, HostNews::Lost));
         }
     }
 
-    /// Stops a lost node's instances.
+    /// Stops the instances whose owner node has been lost.
     pub fn node_lost(&self, node: &NodeKey) {
-        self.all_here()
-            .iter()
-            .for_each(|host| host.stop_those_of(node));
+        for host in self.all_here() {
+            host.stop_those_of(node);
+        }
     }
 
     pub fn tick(&self) {
         let hosts = self.all_here();
         let now_ms = self.relay.context.environment.monotonic_ms();
-        hosts.iter().for_each(|host| host.tick(now_ms));
+        for host in &hosts {
+            host.tick(now_ms);
+        }
         self.announce();
-        let awake = self
+
+        let running_instances = self
             .announced
             .lock()
             .offers
@@ -129,15 +143,19 @@ impl Hosts {
             .map(|offer| offer.awake)
             .sum();
 
-        self.relay
-            .context
-            .metrics
-            .hosts
-            .set(gauge_value(hosts.len()));
-        self.relay
-            .context
-            .metrics
-            .instances_awake
-            .set(gauge_value(awake));
+        let metrics = &self.relay.context.metrics;
+        metrics.hosts.set(gauge_value(hosts.len()));
+        metrics.instances_awake.set(gauge_value(running_instances));
+    }
+}
+
+impl HostSessionListener for Hosts {
+    fn availability_changed(&self) {
+        self.announce();
+    }
+
+    fn session_ended(&self, session: &str) {
+        self.here.write().remove(session);
+        self.announce();
     }
 }

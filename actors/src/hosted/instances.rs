@@ -1,5 +1,5 @@
-//! The instances that this node owns, and the actor that runs each while it is awake. A sleeping
-//! instance is plain data, and is dropped once it has no clients.
+//! Holds the hosted agent instances that this node owns, and runs an actor for each instance that
+//! is awake. A sleeping instance is plain data, which is dropped once the instance has no clients.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::AbortHandle;
 
-use super::calls::{CallOrder, Calls};
+use super::call_order::CallOrder;
+use super::calls::Calls;
 use super::handover::Handovers;
 use super::jobs::Jobs;
 use super::offers::Offers;
@@ -23,24 +24,27 @@ use crate::runtime;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::DynamicSupervisor;
 
+/// An instance and its inputs. It outlives the actors that run the instance.
 struct Slot {
     key: Key,
-    /// Bounded by backpressure: edges and hosts' nodes read only as fast as the instance consumes.
+    /// The inbox needs no limit of its own, because other nodes read from clients and hosts only as
+    /// fast as the instance consumes their frames.
     inbox: Inbox<Input>,
     has_actor: AtomicBool,
-    /// The ownership last reported to the instance.
+    /// Whether the instance was last told that this node owns it.
     is_owned: AtomicBool,
-    /// Locked by the actor alone.
+    /// Only the instance's actor takes this lock.
     state: Mutex<State>,
 }
 
-/// The instance, or the dormant state from which it is revived.
+/// The full instance, or else its compact form while it sleeps.
 struct State {
     instance: Option<Box<Instance>>,
     dormant: Dormant,
 }
 
 impl Slot {
+    /// Locks the instance, restoring it from its compact form if necessary.
     fn instance(&self, instances: &Instances) -> MappedMutexGuard<'_, Box<Instance>> {
         MutexGuard::map(self.state.lock(), |State { instance, dormant }| {
             instance.get_or_insert_with(|| {
@@ -50,6 +54,7 @@ impl Slot {
         })
     }
 
+    /// Replaces the instance with its compact form, if that loses nothing.
     fn shrink(&self) {
         let mut state = self.state.lock();
         if let Some(dormant) = state
@@ -80,10 +85,10 @@ impl Instances {
         relay: Arc<Relay>,
         offers: Arc<Offers>,
         handovers: Arc<Handovers>,
-        jobs: Jobs,
+        store_operations: Jobs,
         calls: Arc<Calls>,
     ) -> Self {
-        let awake = DynamicSupervisor::new(
+        let supervisor = DynamicSupervisor::new(
             "hosted agents",
             "hosted agent",
             relay.context.metrics.clone(),
@@ -92,10 +97,10 @@ impl Instances {
             relay,
             offers,
             handovers,
-            jobs,
+            jobs: store_operations,
             calls,
             slots: RwLock::default(),
-            awake,
+            awake: supervisor,
         }
     }
 
@@ -103,22 +108,22 @@ impl Instances {
         self.slots.read().contains_key(key)
     }
 
-    /// Whether this node still owns all the instances that it runs.
+    /// Returns whether this node is still the owner of all the instances that it runs.
     pub fn owns_all(&self) -> bool {
         self.slots.read().keys().all(|key| self.relay.owns(key))
     }
 
     /// Passes an input to an instance if it exists on this node.
     pub fn notify(self: &Arc<Self>, key: &Key, input: Input) {
-        if let Some(slot) = self.slots.read().get(key) {
-            self.push(slot, input);
+        if let Some(entry) = self.slots.read().get(key) {
+            self.push(entry, input);
         }
     }
 
     /// Like `notify`, but creates the instance if necessary.
     pub fn open(self: &Arc<Self>, key: &Key, input: Input) {
-        let mut slots = self.slots.write();
-        let slot = slots.entry(key.clone()).or_insert_with(|| {
+        let mut entries = self.slots.write();
+        let entry = entries.entry(key.clone()).or_insert_with(|| {
             let is_owned = self.relay.owns(key);
             let instance = Box::new(Instance::new(
                 key.clone(),
@@ -137,21 +142,21 @@ impl Instances {
                 }),
             })
         });
-        self.push(slot, input);
+        self.push(entry, input);
     }
 
     pub fn notify_all(self: &Arc<Self>, input: impl Fn() -> Input) {
-        self.all_slots()
-            .iter()
-            .for_each(|slot| self.push(slot, input()));
+        for entry in self.all_slots() {
+            self.push(&entry, input());
+        }
     }
 
     /// Notifies the instances whose owner has changed.
     pub fn reconsider_owners(self: &Arc<Self>) {
-        for slot in self.all_slots() {
-            let is_owned = self.relay.owns(&slot.key);
-            if slot.is_owned.swap(is_owned, Ordering::Relaxed) != is_owned {
-                self.push(&slot, Input::Owned(is_owned));
+        for entry in self.all_slots() {
+            let is_owned = self.relay.owns(&entry.key);
+            if entry.is_owned.swap(is_owned, Ordering::Relaxed) != is_owned {
+                self.push(&entry, Input::Owned(is_owned));
             }
         }
     }
@@ -160,31 +165,34 @@ impl Instances {
         self.slots.read().values().cloned().collect()
     }
 
-    fn push(self: &Arc<Self>, slot: &Arc<Slot>, input: Input) {
-        // An inbox is closed under the `slots` lock, so only inputs that nobody waits for can find
-        // it closed.
-        if slot.inbox.push_always(input).is_err() {
+    /// Queues an input, and starts the instance's actor if it is not running.
+    fn push(self: &Arc<Self>, entry: &Arc<Slot>, input: Input) {
+        // An inbox is closed under the map's lock. Inputs that expect a response are pushed under
+        // the same lock, so they never find the inbox closed.
+        if entry.inbox.push_always(input).is_err() {
             return;
         }
-        if slot.has_actor.swap(true, Ordering::SeqCst) {
+        if entry.has_actor.swap(true, Ordering::SeqCst) {
             return;
         }
 
         let instances = self.clone();
-        let slot = slot.clone();
+        let entry = entry.clone();
         runtime::spawn(async move {
-            let awake = Awake {
+            let actor_state = Awake {
                 instances,
-                slot,
+                slot: entry,
                 alarm: None,
                 call_order: CallOrder::default(),
                 has_ended: false,
             };
-            let Some(supervisor) = awake.instances.awake.supervisor() else {
+            let Some(supervisor) = actor_state.instances.awake.supervisor() else {
                 return;
             };
 
-            if let Err(error) = Actor::spawn_linked(None, InstanceActor, awake, supervisor).await {
+            if let Err(error) =
+                Actor::spawn_linked(None, InstanceActor, actor_state, supervisor).await
+            {
                 tracing::error!(%error, "cannot wake a hosted agent");
             }
         });
@@ -196,14 +204,15 @@ struct InstanceActor;
 struct Awake {
     instances: Arc<Instances>,
     slot: Arc<Slot>,
+    /// The deadline (in monotonic ms) and the handle of the timer that will wake the actor.
     alarm: Option<(u64, AbortHandle)>,
     call_order: CallOrder,
     has_ended: bool,
 }
 
 impl Drop for Awake {
-    /// If the actor stops abnormally, disconnects all clients; the next client restarts the
-    /// instance.
+    /// If the actor stopped abnormally, this disconnects all clients. The next client starts the
+    /// instance again.
     fn drop(&mut self) {
         if let Some((_, alarm)) = &self.alarm {
             alarm.abort();
@@ -215,21 +224,19 @@ impl Drop for Awake {
 
         self.instances.slots.write().remove(&self.slot.key);
         let instances = self.instances.clone();
-        let slot = self.slot.clone();
+        let entry = self.slot.clone();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
 
-        // Spawned because a second panic during unwinding would abort the node.
+        // The cleanup runs in a new task, because a second panic during unwinding would abort the
+        // node.
         runtime.spawn(async move {
-            let mut instance = slot.instance(&instances);
+            let mut instance = entry.instance(&instances);
             let mut effects = instance.fail();
-            effects.extend(
-                slot.inbox
-                    .close()
-                    .into_iter()
-                    .flat_map(|input| instance.take(input, 0)),
-            );
+            for input in entry.inbox.close() {
+                effects.extend(instance.take(input, 0));
+            }
 
             for effect in effects {
                 if let Effect::Send(node, relayed) = effect {
@@ -266,21 +273,24 @@ impl Awake {
             Effect::FindHost => return offers.find_host(&self.slot.key).map(Input::Placed),
             Effect::StopWaiting => offers.stop_waiting(&self.slot.key),
             Effect::Expel(node, client) => handovers.expel(node, client),
-            Effect::Store(job) => {
+            Effect::Store(operation) => {
                 let instances = self.instances.clone();
-                let slot = self.slot.clone();
+                let entry = self.slot.clone();
                 runtime::spawn(async move {
-                    let outcome = instances.jobs.run(&slot.key, job).await;
-                    instances.push(&slot, Input::Stored(outcome));
+                    let outcome = instances.jobs.run(&entry.key, operation).await;
+                    instances.push(&entry, Input::Stored(outcome));
                 });
             }
-            Effect::Call(start, question, call) => {
-                let place = self.call_order.next_place();
+            Effect::Call(run_id, request_id, call) => {
+                let ticket = self.call_order.next_ticket();
                 let instances = self.instances.clone();
-                let slot = self.slot.clone();
+                let entry = self.slot.clone();
                 runtime::spawn(async move {
-                    let answer = instances.calls.call_as_agent(&slot.key, *call, place).await;
-                    instances.push(&slot, Input::Answered(start, question, answer));
+                    let result = instances
+                        .calls
+                        .call_as_agent(&entry.key, *call, ticket)
+                        .await;
+                    instances.push(&entry, Input::Answered(run_id, request_id, result));
                 });
             }
         }
@@ -289,26 +299,31 @@ impl Awake {
     }
 
     fn send(&self, node: &NodeKey, relayed: Relayed) {
-        let start = if let Relayed::Host(_, start, _) = relayed {
-            Some(start)
+        let run_id = if let Relayed::Host(_, run_id, _) = relayed {
+            Some(run_id)
         } else {
             None
         };
         let is_sent = self.instances.relay.send(node, relayed);
-        if !is_sent && let Some(start) = start {
-            // The node's loss may have been reported before the instance was placed there.
+        if !is_sent && let Some(run_id) = run_id {
+            // The host's node may have been reported as lost before the instance was placed there,
+            // so no further report will come.
             self.instances
-                .push(&self.slot, Input::Host(start, HostNews::Lost));
+                .push(&self.slot, Input::Host(run_id, HostNews::Lost));
         }
     }
 
     fn set_alarm(&mut self, myself: &ActorRef<Wake>) {
-        let due_ms = self.slot.instance(&self.instances).due_ms();
-        let Some(due_ms) =
-            due_ms.filter(|due_ms| self.alarm.as_ref().is_none_or(|(at, _)| due_ms < at))
-        else {
+        let Some(due_ms) = self.slot.instance(&self.instances).due_ms() else {
             return;
         };
+        if self
+            .alarm
+            .as_ref()
+            .is_some_and(|(alarm_ms, _)| *alarm_ms <= due_ms)
+        {
+            return;
+        }
 
         let now_ms = self.instances.relay.context.environment.monotonic_ms();
         let pause = Duration::from_millis(due_ms.saturating_sub(now_ms).max(1));
@@ -320,26 +335,26 @@ impl Awake {
 
     /// Stops the actor if the instance is asleep.
     fn stop_if_asleep(&mut self, myself: &ActorRef<Wake>) {
-        let slot = &self.slot;
-        if !slot.instance(&self.instances).is_asleep() {
+        let entry = &self.slot;
+        if !entry.instance(&self.instances).is_asleep() {
             return;
         }
 
-        if slot.instance(&self.instances).is_over() {
-            let mut slots = self.instances.slots.write();
-            if !slot.inbox.close_if_empty() {
+        if entry.instance(&self.instances).is_over() {
+            let mut entries = self.instances.slots.write();
+            if !entry.inbox.close_if_empty() {
                 return;
             }
-            slots.remove(&slot.key);
+            entries.remove(&entry.key);
         }
 
-        slot.shrink();
-        slot.inbox.detach();
-        slot.has_actor.store(false, Ordering::SeqCst);
+        entry.shrink();
+        entry.inbox.detach();
+        entry.has_actor.store(false, Ordering::SeqCst);
 
         // An input may have arrived while `has_actor` was still set.
-        if !slot.inbox.is_empty() && !slot.has_actor.swap(true, Ordering::SeqCst) {
-            return slot.inbox.attach(myself.clone());
+        if !entry.inbox.is_empty() && !entry.has_actor.swap(true, Ordering::SeqCst) {
+            return entry.inbox.attach(myself.clone());
         }
 
         self.has_ended = true;
@@ -355,45 +370,45 @@ impl Actor for InstanceActor {
     async fn pre_start(
         &self,
         myself: ActorRef<Wake>,
-        awake: Awake,
+        actor_state: Awake,
     ) -> Result<Awake, ActorProcessingErr> {
-        awake.slot.inbox.attach(myself.clone());
+        actor_state.slot.inbox.attach(myself.clone());
         // The previous actor may have consumed the input that this one was started for.
         myself.send_message(Wake::Work)?;
-        Ok(awake)
+        Ok(actor_state)
     }
 
     async fn handle(
         &self,
         myself: ActorRef<Wake>,
         wake: Wake,
-        awake: &mut Awake,
+        actor_state: &mut Awake,
     ) -> Result<(), ActorProcessingErr> {
-        if awake.has_ended {
+        if actor_state.has_ended {
             return Ok(());
         }
 
-        let mut inputs = awake.slot.inbox.take();
+        let mut inputs = actor_state.slot.inbox.take();
         if matches!(wake, Wake::Tick) {
-            awake.alarm = None;
+            actor_state.alarm = None;
             inputs.push(Input::Time);
         }
 
-        // Boxed, or every idle actor would reserve memory for this future.
+        // The future is boxed, because every idle actor would otherwise reserve memory for it.
         Box::pin(async {
             for input in inputs {
-                awake.handle(input).await;
+                actor_state.handle(input).await;
             }
         })
         .await;
 
-        let receipt = awake.slot.instance(&awake.instances).receipt();
-        if let Some(receipt) = receipt {
-            awake.perform(receipt);
+        let ack = actor_state.slot.instance(&actor_state.instances).receipt();
+        if let Some(ack) = ack {
+            actor_state.perform(ack);
         }
 
-        awake.set_alarm(&myself);
-        awake.stop_if_asleep(&myself);
+        actor_state.set_alarm(&myself);
+        actor_state.stop_if_asleep(&myself);
         Ok(())
     }
 }

@@ -1,12 +1,13 @@
-//! Runs the store operations that an instance requests.
+//! Runs the store operations that a hosted agent instance requests. Before an instance starts, its
+//! node *claims* it, which increments the instance's epoch. The store rejects writes with an older
+//! epoch.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::PAGE_BYTES;
 use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::storage::{Answer, Command, Job, Outcome, Problem};
+use muster_protocol::hosted::storage::{Answer, Command, Job, Outcome};
 use muster_protocol::hosted::timer::{Timer, TimerRequest};
 use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
@@ -14,48 +15,22 @@ use tokio::sync::Semaphore;
 
 use super::handover::Handovers;
 use super::relay::Relay;
+use super::store_errors::{retry_until_stored, store_unavailable};
 use super::timers::Timers;
 use crate::context::Context;
 use crate::ports::store::storage::QuotaOwner;
 use crate::ports::store::{NewTimer, StoreError, StoreResult};
 use crate::runtime::cache::Cache;
 
-/// Retry delay after a failed store write.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Concurrent claims and state reads. When a host or node joins, all instances could otherwise
-/// flood the store.
+/// How many claims and state reads may run at once. When a host or a node joins, its instances
+/// could otherwise flood the store.
 const LOADS_MAX: usize = 64;
 const CLASSES_MAX: usize = 65_536;
 /// How long a class's cached owner is used before it is read again.
 const OWNER_FRESH_MS: u64 = 1_000;
-/// Page size when listing timers.
+/// The limits on one page of a timer listing.
 const TIMERS_PER_ANSWER: usize = 200;
 const PAYLOAD_BYTES_PER_ANSWER: usize = 1024 * 1024;
-
-pub(super) fn store_unavailable(error: StoreError) -> Problem {
-    tracing::warn!(%error, "cannot read or write a hosted agent's data in the store");
-    Problem {
-        why: "the store is unavailable. Retry later".into(),
-        retry: true,
-    }
-}
-
-/// Retries a write until it succeeds. Returns `false` if a newer epoch has fenced the write off.
-pub(super) async fn retry_until_stored<F: Future<Output = StoreResult<()>>>(
-    write: impl Fn() -> F,
-) -> bool {
-    let mut is_logged = false;
-    loop {
-        match write().await {
-            Ok(()) => return true,
-            Err(StoreError::Fenced) => return false,
-            Err(_) if is_logged => {}
-            Err(error) => tracing::warn!(%error, "cannot store a hosted agent's changes; retrying"),
-        }
-        is_logged = true;
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
 
 pub(super) struct Jobs {
     relay: Arc<Relay>,
@@ -77,9 +52,9 @@ impl Jobs {
         }
     }
 
-    pub async fn run(&self, key: &Key, job: Job) -> Outcome {
+    pub async fn run(&self, key: &Key, operation: Job) -> Outcome {
         let Context { store, quotas, .. } = &*self.relay.context;
-        let loaded = match job {
+        let loaded = match operation {
             Job::Claim if !self.handovers.may_claim(key).await => return Outcome::Away,
             Job::Claim => self.claim(key).await,
             Job::Read => {
@@ -115,8 +90,8 @@ impl Jobs {
             Job::Command(epoch, command) => {
                 return match self.run_command(key.clone(), epoch, command).await {
                     Err(StoreError::Fenced) => Outcome::Fenced,
-                    answer => Outcome::Answered(
-                        answer.unwrap_or_else(|error| Err(store_unavailable(error))),
+                    result => Outcome::Answered(
+                        result.unwrap_or_else(|error| Err(store_unavailable(error))),
                     ),
                 };
             }
@@ -128,7 +103,8 @@ impl Jobs {
         })
     }
 
-    /// At a quota, only instances that exist can be claimed.
+    /// Claims an instance and loads its data. If the class's owner has reached the storage quota,
+    /// only existing instances can be claimed.
     async fn claim(&self, key: &Key) -> StoreResult<Outcome> {
         let Context {
             store,
@@ -139,21 +115,21 @@ impl Jobs {
         } = &*self.relay.context;
 
         let _permit = self.loads.acquire().await;
-        let has_room = quotas
+        let is_within_quota = quotas
             .admit(self.quota_owner(&key.class).await?, 0)
             .await
             .is_ok();
-        let most = if has_room {
+        let instances_max = if is_within_quota {
             limits.hosted_instances_per_class_max
         } else {
             0
         };
 
         match store
-            .claim_instance(key.clone(), environment.now(), most)
+            .claim_instance(key.clone(), environment.now(), instances_max)
             .await
         {
-            Err(StoreError::LimitReached) => Ok(if has_room {
+            Err(StoreError::LimitReached) => Ok(if is_within_quota {
                 Outcome::Full
             } else {
                 Outcome::OverQuota
@@ -164,10 +140,8 @@ impl Jobs {
 
     async fn quota_owner(&self, class: &SmolStr) -> StoreResult<QuotaOwner> {
         let now_ms = self.relay.context.environment.monotonic_ms();
-        if let Some((owner, _)) = self
-            .quota_owners
-            .get(class)
-            .filter(|(_, read_ms)| now_ms < read_ms + OWNER_FRESH_MS)
+        if let Some((owner, read_at_ms)) = self.quota_owners.get(class)
+            && now_ms < read_at_ms + OWNER_FRESH_MS
         {
             return Ok(owner);
         }
@@ -194,30 +168,36 @@ impl Jobs {
 
     async fn set_timer(&self, key: Key, epoch: u64, request: TimerRequest) -> StoreResult<Answer> {
         let is_idempotent = request.idempotent;
-        let ending = request.ending.clone();
+        let finishing_timer_id = request.ending.clone();
         let id = format_smolstr!("{:014x}", self.relay.number());
         let timer = match Timer::new(request, self.relay.context.environment.now(), id) {
             Ok(timer) => timer,
-            Err(why) => return Ok(Err(why.into())),
+            Err(message) => return Ok(Err(message.into())),
         };
+
         let is_idempotent = is_idempotent.unwrap_or_else(|| timer.is_recurring());
-        let most = self.relay.context.limits.hosted_timers_max;
-        let new = NewTimer {
+        let timers_max = self.relay.context.limits.hosted_timers_max;
+        let new_timer = NewTimer {
             timer,
             number: self.timers.next_number(),
             is_idempotent,
-            ending,
-            most,
+            ending: finishing_timer_id,
+            most: timers_max,
         };
 
-        let set = self.relay.context.store.set_timer(key, epoch, new).await;
+        let result = self
+            .relay
+            .context
+            .store
+            .set_timer(key, epoch, new_timer)
+            .await;
         self.timers.wake();
-        match set {
+        match result {
             Err(StoreError::LimitReached) => Ok(Err(format!(
-                "an agent can have at most {most} timers (`limits.hosted_timers_max`)"
+                "an agent can have at most {timers_max} timers (`limits.hosted_timers_max`)"
             )
             .into())),
-            set => Ok(Ok(Some(Json::of(&set?)))),
+            result => Ok(Ok(Some(Json::of(&result?)))),
         }
     }
 
@@ -227,6 +207,7 @@ impl Jobs {
             list: &'a [Timer],
             more: bool,
         }
+
         let timers = self
             .relay
             .context

@@ -1,39 +1,42 @@
-//! Stateful agents whose code runs in hosts: any number of user processes, started and killed at
-//! will.
+//! Runs hosted agents, which are stateful agents whose code runs in *hosts*: user processes that
+//! can be started and killed at any time. An agent's code defines a *class*, and each named agent
+//! of that class is an *instance*.
 //!
 //! ```text
 //! client ── edge (socket, unfinished events) ── owner (queue, order, store) ── host's node (link) ── host (code)
 //! ```
 //!
-//! The three roles exchange [`Relayed`] messages even within one node, so a single node runs the
-//! same code as a cluster. The owner is chosen and fenced like a stream's, and holds nothing
-//! irreplaceable: state is in the store, and each edge brings its clients' tags and unfinished
-//! events to the next owner. Sockets therefore outlive hosts and owners, and a sleeping instance
-//! needs no actor.
+//! The *edge* is the node that a client is connected to, and the *owner* is the node that is
+//! responsible for the instance. The three roles exchange [`Relayed`] messages even within one
+//! node, so a single node runs the same code as a cluster.
 //!
-//! Everything an instance does passes through its owner in order and waits behind uncommitted
-//! changes. Each hop applies backpressure, and none sends to a node whose link is a quarter full,
-//! since an overflow resets the link for everyone.
+//! The owner holds nothing that cannot be replaced. The state is in the store, which rejects writes
+//! from a former owner, and each edge resends its clients' tags and unfinished events to the next
+//! owner. Sockets therefore outlive hosts and owners, and a sleeping instance needs no actor.
+//!
+//! Everything that an instance does passes through its owner in order, and waits until earlier
+//! changes are committed. Each hop applies backpressure. No role sends to a node whose link is a
+//! quarter full, because an overflow would reset the link for all of its users.
 //!
 //! # Layout
-//! * edge: [`client`] (a socket), `seats` (its route to the owner), `requests` (requests without a
-//!   socket)
-//! * owner: `instances` (each with its actor), `jobs` (store operations), `calls` (to other
-//!   agents), `handover`
-//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (all sessions),
-//!   `tunnels` (a host as a client)
-//! * every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes`
-//!   (ownership)
-//! * sources of events: `timers`, `marketplace`, `task_runner` (assigned tasks), `claiming` (queued
-//!   tasks)
+//! * Every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes`
+//!   (who owns a class), `call_order`, `store_errors`
+//! * The edge: [`client`] (a socket), `client_sessions` (routes to owners), `requests` (requests
+//!   without a socket)
+//! * The owner: `instances` (their actors), `store_operations`, `calls` (to other agents),
+//!   `handover` (moving between owners)
+//! * The host's node: [`host_connection`], `host_socket`, `host` (a session), `hosts` (all
+//!   sessions), `tunnels` (a host as a client)
+//! * Other sources of events: `timers`, `marketplace` (tasks and messages)
 
+mod call_order;
 mod calls;
-mod claiming;
 mod classes;
 pub mod client;
 mod handover;
 mod host;
 pub mod host_connection;
+mod host_socket;
 mod hosts;
 mod instances;
 mod jobs;
@@ -42,7 +45,7 @@ mod offers;
 pub(crate) mod relay;
 mod requests;
 mod seats;
-mod task_runner;
+mod store_errors;
 mod timers;
 mod tunnels;
 
@@ -74,7 +77,7 @@ use self::timers::Timers;
 use crate::runtime::supervisor::ChildSpec;
 use crate::services::Core;
 
-/// Wires the parts, hands them to connections and endpoints, and routes the cluster's events to
+/// Holds this node's services for hosted agents, and passes the cluster's events and messages to
 /// them.
 pub struct Hosted {
     pub classes: Arc<Classes>,
@@ -87,7 +90,7 @@ pub struct Hosted {
     handovers: Arc<Handovers>,
     instances: Arc<Instances>,
     hosts: Arc<Hosts>,
-    marketplace: Arc<Marketplace>,
+    marketplace: Marketplace,
     /// Signalled when hosts or nodes join or leave.
     changed: Notify,
 }
@@ -105,13 +108,13 @@ impl Hosted {
                 context: context.clone(),
                 local: myself.clone(),
             });
-            let seats = Arc::new(Seats::new(relay.clone()));
+            let client_sessions = Arc::new(Seats::new(relay.clone()));
             let requests = Arc::new(Requests::new(relay.clone()));
             let offers = Arc::new(Offers::new(relay.clone()));
             let handovers = Arc::new(Handovers::new(relay.clone()));
             let classes = Arc::new(Classes::new(
                 context.clone(),
-                seats.clone(),
+                client_sessions.clone(),
                 requests.clone(),
                 offers.clone(),
             ));
@@ -128,12 +131,12 @@ impl Hosted {
                 requests.clone(),
             ));
 
-            let jobs = Jobs::new(relay.clone(), handovers.clone(), timers.clone());
+            let store_operations = Jobs::new(relay.clone(), handovers.clone(), timers.clone());
             let instances = Instances::new(
                 relay.clone(),
                 offers.clone(),
                 handovers.clone(),
-                jobs,
+                store_operations,
                 calls.clone(),
             );
             let instances = Arc::new(instances);
@@ -149,9 +152,9 @@ impl Hosted {
                     relay.clone(),
                     instances.clone(),
                     calls,
-                    seats.clone(),
+                    client_sessions.clone(),
                 )),
-                marketplace: Arc::new(marketplace),
+                marketplace,
                 core: core.clone(),
                 changed: Notify::new(),
                 classes,
@@ -159,26 +162,26 @@ impl Hosted {
                 requests,
                 timers,
                 relay,
-                seats,
+                seats: client_sessions,
                 handovers,
                 instances,
             }
         })
     }
 
-    /// The child spec of the instance supervisor.
+    /// Returns the specification of the supervisor for instance actors.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.instances.awake.child()
     }
 
-    /// Returns when hosts have changed.
+    /// Waits until a host or a node joins or leaves.
     pub async fn wait_for_hosts(&self) {
         self.changed.notified().await;
     }
 
-    /// Sends heartbeats to hosts, drops silent ones, and keeps marketplace agents online while they
-    /// have a host.
+    /// Runs the periodic maintenance. It sends heartbeats to hosts, drops silent hosts, and keeps
+    /// marketplace agents online while they have a host.
     pub fn tick(&self) {
         self.hosts.tick();
         self.core
@@ -191,23 +194,19 @@ impl Hosted {
 
     /// Whether connecting to or calling `key` would create a new instance.
     pub async fn is_new(&self, key: &Key) -> bool {
-        let is_here = self.seats.has_any(key) || self.instances.contains(key);
-        !is_here && self.core.store.has_instance(key.clone()).await == Ok(false)
+        let is_local = self.seats.has_any(key) || self.instances.contains(key);
+        !is_local && self.core.store.has_instance(key.clone()).await == Ok(false)
     }
 
-    /// `None` while the cluster has a node that knows neither the settings for sizes nor tunnels.
+    /// Returns the configured size limits, or `None` while the cluster has a node that is too old
+    /// to support those settings and tunnels.
     pub async fn sizes(&self) -> Result<Option<Sizes>, Refusal> {
-        Ok(self
-            .core
-            .context
-            .upgrades
-            .allows(Feature::Waits)
-            .await?
-            .then(|| Sizes::of(&self.core.limits)))
+        let is_supported = self.core.context.upgrades.allows(Feature::Waits).await?;
+        Ok(is_supported.then(|| Sizes::of(&self.core.limits)))
     }
 
-    /// Deletes an instance with all its data, stops its code and closes its clients. It needs no
-    /// host.
+    /// Deletes an instance with all its data, stops its code and closes its clients. This works
+    /// even if no host is connected.
     pub async fn delete_instance(&self, key: &Key) -> Result<(), Refusal> {
         self.core.context.upgrades.require(Feature::Waits).await?;
         let owner = self
@@ -219,13 +218,9 @@ impl Hosted {
         self.core.store.remove_instance(key.clone()).await?;
         self.core.quotas.changed(owner);
 
-        // An owner that cannot be reached is fenced off at its next write.
-        let _unreached = self
-            .requests
-            .send(key, Event::Deleted.into())
-            .await
-            .ended()
-            .await;
+        // If the owner node cannot be reached, the store rejects its next write instead.
+        let response = self.requests.send(key, Event::Deleted.into()).await;
+        let _ = response.ended().await;
         Ok(())
     }
 
@@ -236,7 +231,7 @@ impl Hosted {
         self.changed.notify_one();
     }
 
-    /// Resyncs with a node that has come up, or with which messages were lost.
+    /// Resynchronises with a node that has come up, or after messages to or from it were lost.
     pub fn node_up(&self, node: &NodeKey) {
         self.hosts.announce_to(node);
         self.instances.notify_all(|| Input::Doubt);
@@ -252,18 +247,21 @@ impl Hosted {
         self.seats.owner_lost(node);
     }
 
-    /// Whether this draining node still has instances or clients to hand over, or a timer that
-    /// would run twice.
+    /// Returns whether a node that is shutting down must keep waiting. It waits for instances and
+    /// clients that have not moved yet, and for running timers, which would otherwise run twice.
     #[must_use]
     pub fn is_handing_over(&self) -> bool {
         !self.instances.owns_all() || self.timers.is_running_any() || !self.seats.have_owners()
     }
 
+    /// Reports how far this node has got in handing an instance over to `node`.
     fn handover_to(&self, node: &NodeKey, key: &Key) -> Handover {
-        let is_here = self.instances.contains(key);
+        let is_running_here = self.instances.contains(key);
         if self.relay.owner(key) != *node {
             Handover::Behind
-        } else if node != self.core.cluster.me() && (is_here || self.marketplace.works_in(key)) {
+        } else if node != self.core.cluster.me()
+            && (is_running_here || self.marketplace.is_running_tasks_in(key))
+        {
             Handover::Stopping
         } else if self.seats.have_joined(key, node) {
             Handover::Done
@@ -286,19 +284,19 @@ impl Receiver for Hosted {
             Relayed::Client(number, message) => self.seats.handle_message(node, number, message),
             Relayed::Respond(number, part) => self.requests.handle_part(number, part),
             Relayed::Hosts(offers) => {
-                let woken = self.offers.replace(node, offers, || {
+                let waiting_instances = self.offers.replace(node, offers, || {
                     self.changed.notify_one();
                     self.timers.wake();
                 });
-                woken
-                    .iter()
-                    .for_each(|key| self.instances.notify(key, Input::HostsChanged));
+                for key in &waiting_instances {
+                    self.instances.notify(key, Input::HostsChanged);
+                }
             }
-            Relayed::Host(session, start, order) => {
-                self.hosts.handle_order(node, &session, start, order)
+            Relayed::Host(session, run_id, command) => {
+                self.hosts.handle_order(node, &session, run_id, command)
             }
-            Relayed::Start(key, start, news) => {
-                self.instances.notify(&key, Input::Host(start, news))
+            Relayed::Start(key, run_id, update) => {
+                self.instances.notify(&key, Input::Host(run_id, update))
             }
             Relayed::Gather(key, number) => {
                 self.relay.send(

@@ -1,4 +1,6 @@
-//! What the hosts of all nodes offer, and the choice of the host that starts an instance.
+//! Lists the hosts (processes that run hosted agents) of the whole cluster, and picks the host on
+//! which an instance starts. Each host is described by an *offer*, which has its classes and its
+//! free capacity.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,7 +25,7 @@ pub struct Offers {
 struct Table {
     /// The hosts of all nodes, including this one.
     offers: Vec<(NodeKey, Offer)>,
-    /// Instances here that wait for a host, by class.
+    /// The names of this node's instances that are waiting for a host, by class.
     waiting: HashMap<SmolStr, HashSet<SmolStr>>,
 }
 
@@ -58,10 +60,12 @@ impl Offers {
         }
     }
 
-    /// Whether a connected host has a class of this name as part of another project.
+    /// Returns whether a connected host runs a class with the same name for a different project.
     pub fn is_of_other_project(&self, class: &Class) -> bool {
-        let is_other = |known: &Class| {
-            known.class == class.class && known.project.is_some() && known.project != class.project
+        let is_other = |hosted_class: &Class| {
+            hosted_class.class == class.class
+                && hosted_class.project.is_some()
+                && hosted_class.project != class.project
         };
         class.project.is_some()
             && self
@@ -70,7 +74,8 @@ impl Offers {
                 .any(|offer| offer.is_open && offer.classes.iter().any(is_other))
     }
 
-    /// Whether no host of the class leaves the SDK's protocol to the server.
+    /// Returns whether all hosts of the class handle the client SDK's frames themselves, instead of
+    /// leaving them to the server.
     pub fn is_raw(&self, name: &str) -> bool {
         self.all()
             .iter()
@@ -78,7 +83,7 @@ impl Offers {
             .all(|class| class.class != name || class.raw)
     }
 
-    /// How many hosts serve a class, on all nodes.
+    /// Counts the hosts of a class, on all nodes.
     #[must_use]
     pub fn count_hosts(&self, class: &str) -> usize {
         let table = self.table.lock();
@@ -89,35 +94,35 @@ impl Offers {
             .count()
     }
 
-    /// A class's access rule: the strictest among its hosts, since any of them may run the
-    /// instance. Without hosts, the last one declared. Never more open than the rule that it has
-    /// kept from a former owner.
+    /// Returns a class's access rule. Any host may run an instance, so the strictest rule among the
+    /// hosts applies. Without hosts, the last declared rule applies. The result is never more open
+    /// than a rule that the class has retained from a former owner.
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let table = self.table.lock();
         let declared = table.offers.iter().filter_map(|(_, offer)| {
-            let known = class_of(offer, &class.name)?;
+            let hosted_class = class_of(offer, &class.name)?;
             Some(if offer.owner_only.contains(&class.name) {
                 Access::Owner
             } else {
-                known.access
+                hosted_class.access
             })
         });
         declared.max().unwrap_or(class.access).max(class.access_min)
     }
 
-    /// Picks the less loaded of two random hosts of the class. If none has room, the instance is
-    /// woken when one does.
+    /// Picks the less loaded of two random hosts of the class. If no host has a free slot, the
+    /// instance is recorded as waiting, and is woken when a slot becomes free.
     pub(super) fn find_host(&self, key: &Key) -> Option<Box<Placement>> {
         let Table { offers, waiting } = &mut *self.table.lock();
         let open = offers.iter_mut().filter(|(_, offer)| has_room(offer));
-        let mut fit: Vec<_> = open
+        let mut candidates: Vec<_> = open
             .filter(|(_, offer)| class_of(offer, &key.class).is_some())
             .collect();
         let draw = || {
-            let at = usize::from_be_bytes(self.relay.context.environment.random())
-                .checked_rem(fit.len())?;
-            Some(fit.swap_remove(at))
+            let index = usize::from_be_bytes(self.relay.context.environment.random())
+                .checked_rem(candidates.len())?;
+            Some(candidates.swap_remove(index))
         };
 
         let drawn = std::iter::from_fn(draw).take(2);
@@ -132,7 +137,8 @@ impl Offers {
             return None;
         };
 
-        // Count the new instance here at once: the host's node reports its load only periodically.
+        // The new instance is counted immediately, because the host's node reports its load only
+        // periodically.
         offer.awake += 1;
         let class = class_of(offer, &key.class)?.clone();
         let session = offer.session.clone();
@@ -144,13 +150,13 @@ impl Offers {
         }))
     }
 
-    /// Replaces a node's offers, and calls `resized` if their number changes. Returns the instances
-    /// to wake.
+    /// Replaces the offers of one node, and calls `on_count_changed` if the number of hosts
+    /// changes. Returns the waiting instances for which a host may now be available.
     pub(super) fn replace(
         &self,
         node: &NodeKey,
         offers: Vec<Offer>,
-        resized: impl FnOnce(),
+        on_count_changed: impl FnOnce(),
     ) -> Vec<Key> {
         let mut table = self.table.lock();
         let mut woken = Vec::new();
@@ -166,13 +172,13 @@ impl Offers {
             }));
         }
 
-        let before = table.offers.len();
-        table.offers.retain(|(known, _)| known != node);
+        let previous_count = table.offers.len();
+        table.offers.retain(|(offer_node, _)| offer_node != node);
         table
             .offers
             .extend(offers.into_iter().map(|offer| (node.clone(), offer)));
-        if table.offers.len() != before {
-            resized();
+        if table.offers.len() != previous_count {
+            on_count_changed();
         }
         woken
     }

@@ -1,5 +1,5 @@
-//! Requests to an instance from callers without a socket, and their responses, which may be
-//! streamed.
+//! Sends requests to hosted agent instances for callers that have no WebSocket, such as HTTP
+//! requests, timers and other agents. The responses may be streamed.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::calls::CallPlace;
-use super::relay::Relay;
-use super::seats::REROUTE_PAUSE;
+use super::call_order::CallTicket;
+use super::relay::{REROUTE_PAUSE, Relay};
 
-/// Bytes of one response buffered for its reader. Host libraries pause well below this.
+/// How many bytes of one response may be buffered for its reader. The hosts' libraries pause well
+/// below this.
 const AHEAD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Consumed bytes between flow-control acknowledgements to the host.
+/// The host is told of the reader's progress each time the reader has consumed this many bytes.
 const TAKEN_EVERY_BYTES: usize = 256 * 1024;
-/// Attempts per request while the instance keeps moving between owners.
+/// How often a request is tried while its instance keeps moving between nodes.
 const MOVES_MAX: u32 = 100;
 
 pub struct Requests {
@@ -28,6 +28,7 @@ pub struct Requests {
     pending: Mutex<HashMap<u64, Pending>>,
 }
 
+/// The parts of a response that its reader has not yet consumed.
 struct Pending {
     class: SmolStr,
     owner: NodeKey,
@@ -71,8 +72,8 @@ impl Requests {
         }
     }
 
-    pub(super) fn handle_part(&self, number: u64, part: Part) {
-        if let Some(request) = self.pending.lock().get_mut(&number) {
+    pub(super) fn handle_part(&self, request_id: u64, part: Part) {
+        if let Some(request) = self.pending.lock().get_mut(&request_id) {
             request.push(part);
         }
     }
@@ -85,7 +86,7 @@ impl Requests {
             .collect()
     }
 
-    /// Ends the requests to a class that has changed its owner.
+    /// Fails the requests to a class that was deleted or transferred to another user.
     pub(super) fn fail_class(&self, class: &str) {
         for request in self
             .pending
@@ -113,66 +114,70 @@ impl Requests {
 
     /// Sends a request to an instance, following it if it moves, and waits for the first part of
     /// the response.
-    pub async fn send(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
-        self.send_in_order(key, inquiry, None).await
+    pub async fn send(self: &Arc<Self>, key: &Key, request: Inquiry) -> Answering {
+        self.send_in_order(key, request, None).await
     }
 
+    /// Like `send`, but drops `ticket` as soon as the request has been sent, which lets the
+    /// caller's next call proceed.
     pub(super) async fn send_in_order(
         self: &Arc<Self>,
         key: &Key,
-        inquiry: Inquiry,
-        mut place: Option<CallPlace>,
+        request: Inquiry,
+        mut ticket: Option<CallTicket>,
     ) -> Answering {
-        let mut moves = 0;
+        let mut attempts = 0;
         loop {
             let owner = self.relay.owner(key);
             self.relay.until_clear(&owner).await;
-            let mut answering = self.send_to(owner, key, inquiry.clone());
-            drop(place.take());
-            let first = answering.next().await;
-            moves += 1;
-            if !matches!(first, Part::Failed(Failure::Moved, _)) || moves == MOVES_MAX {
-                answering.first = Some(first);
-                return answering;
+            let mut response = self.send_to(owner, key, request.clone());
+            drop(ticket.take());
+
+            let first = response.next().await;
+            attempts += 1;
+            if !matches!(first, Part::Failed(Failure::Moved, _)) || attempts == MOVES_MAX {
+                response.first = Some(first);
+                return response;
             }
             tokio::time::sleep(REROUTE_PAUSE).await;
         }
     }
 
+    /// Sends a request to one node, without following the instance if it moves.
     pub(super) fn send_to(
         self: &Arc<Self>,
         owner: NodeKey,
         key: &Key,
-        inquiry: Inquiry,
+        request: Inquiry,
     ) -> Answering {
-        let number = self.relay.number();
-        let has_more = Arc::new(Notify::new());
-        let request = Pending {
+        let request_id = self.relay.number();
+        let part_arrived = Arc::new(Notify::new());
+        let buffer = Pending {
             class: key.class.clone(),
             owner: owner.clone(),
             parts: VecDeque::new(),
             bytes: 0,
             is_over: false,
-            has_more: has_more.clone(),
+            has_more: part_arrived.clone(),
         };
 
-        self.pending.lock().insert(number, request);
+        self.pending.lock().insert(request_id, buffer);
         let requests = self.clone();
         let key = key.clone();
-        let answering = Answering {
+        let response = Answering {
             requests,
             key,
             owner,
-            number,
-            has_more,
+            number: request_id,
+            has_more: part_arrived,
             first: None,
             taken_bytes: 0,
             is_whole: false,
         };
 
-        if !answering.notify_owner(Visit::Ask(number, Box::new(inquiry))) {
+        if !response.notify_owner(Visit::Ask(request_id, Box::new(request))) {
             self.handle_part(
-                number,
+                request_id,
                 Part::Failed(
                     Failure::Moved,
                     "the agent's node cannot be reached. Retry later".into(),
@@ -180,37 +185,39 @@ impl Requests {
             );
         }
 
-        answering
+        response
     }
 }
 
-/// A response in progress. Dropping it cancels the rest.
+/// A response that is being received. Dropping it before its end cancels the request.
 pub struct Answering {
     requests: Arc<Requests>,
     key: Key,
     owner: NodeKey,
     number: u64,
     has_more: Arc<Notify>,
+    /// The first part, if it has already been received.
     first: Option<Part>,
+    /// The bytes that the reader has consumed since the last acknowledgement to the host.
     taken_bytes: usize,
     is_whole: bool,
 }
 
 impl Answering {
-    /// Returns the next part. Must not be called after the last.
+    /// Returns the next part. This must not be called after the last part.
     pub async fn next(&mut self) -> Part {
         if let Some(first) = self.first.take() {
             return first;
         }
 
         let part = loop {
-            if let Some(part) = self
+            let next = self
                 .requests
                 .pending
                 .lock()
                 .get_mut(&self.number)
-                .and_then(Pending::pop)
-            {
+                .and_then(Pending::pop);
+            if let Some(part) = next {
                 break part;
             }
             self.has_more.notified().await;
@@ -227,7 +234,7 @@ impl Answering {
         part
     }
 
-    /// Answers a host's `flush`.
+    /// Tells the host that all chunks before its flush request have been stored.
     pub(super) fn confirm_flush(&self) {
         self.notify_owner(Visit::Taken(self.number, 0));
     }

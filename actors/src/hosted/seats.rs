@@ -1,5 +1,6 @@
-//! Routes this node's clients to the owners of their instances. A [`Seat`] outlives its socket
-//! until the agent's code has been notified of the close.
+//! Routes the clients of hosted agents to the nodes that own their instances. Each client has a
+//! session, which buffers its unfinished events and resends them if the owner changes. A session
+//! outlives its socket until the agent's code has been notified of the close.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -7,25 +8,20 @@ use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::runtime;
 use bytes::Bytes;
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::hosted::client::is_large_state;
 use muster_protocol::hosted::edge::{Edge, Profile, ToSocket};
 use muster_protocol::hosted::event::{Body, Event};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{Relayed, ToEdge, Visit};
-use muster_protocol::wire::websocket::{CloseCode, Opcode, encoder};
+use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
 
-use super::client::Client;
-use super::relay::Relay;
-use super::tunnels::Tunnel;
+use super::relay::{REROUTE_PAUSE, Relay};
+use crate::runtime;
 
-/// Delay before trying the next owner. Nodes learn of a change at slightly different times, and
-/// would bounce a client between them meanwhile.
-pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
+/// How long a shutdown waits for the agents' code to handle the close events of its clients.
 const CLOSES_HANDLED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct Seats {
@@ -36,9 +32,9 @@ pub(super) struct Seats {
 #[derive(Default)]
 struct Table {
     by_number: HashMap<u64, Arc<Seat>>,
-    /// `(hash of the instance key, seat number)`; the hash takes less memory than the key.
+    /// Pairs of an instance key's hash and a client id. The hash takes less memory than the key.
     by_key: BTreeSet<(u64, u64)>,
-    /// How many seats each class has.
+    /// The number of sessions of each class.
     by_class: HashMap<SmolStr, usize>,
 }
 
@@ -49,59 +45,57 @@ impl Table {
 
     fn of(&self, key: &Key) -> impl Iterator<Item = &Arc<Seat>> {
         let hash = self.hash(key);
-        let seats = self
+        let sessions = self
             .by_key
             .range((hash, 0)..=(hash, u64::MAX))
-            .filter_map(|(_, number)| self.by_number.get(number));
-        seats.filter(move |seat| seat.key == *key)
+            .filter_map(|(_, client_id)| self.by_number.get(client_id));
+        sessions.filter(move |session| session.key == *key)
     }
 }
 
-/// What a seat's output is written to.
-pub(super) enum Peer {
-    Socket(Weak<Client>),
-    Tunnel(Weak<Tunnel>),
+/// The connection that a session writes to: a WebSocket, or a tunnel through a host's connection.
+pub(super) trait SessionOutput: Send + Sync {
+    /// `shared_frame` caches the encoded WebSocket frame for the other recipients of the message.
+    fn write_message(self: Arc<Self>, body: &Body, shared_frame: &mut Option<Bytes>);
+    fn close_with(&self, code: u16, reason: &str);
+    /// Lets the client send again after backpressure.
+    fn resume_reading(&self);
+    fn is_tunnel(&self) -> bool;
 }
 
 pub(super) struct Seat {
     number: u64,
     pub key: Key,
-    peer: Peer,
-    /// Held while sending to the owner, which preserves order.
+    output: Weak<dyn SessionOutput>,
+    /// The lock is held while sending to the owner node, which keeps events in order.
     route: Mutex<Route>,
 }
 
 struct Route {
     edge: Edge,
-    /// `None` while rerouting.
+    /// The node that the session is attached to, or `None` while the session is being rerouted.
     owner: Option<NodeKey>,
-    /// Events that wait for room on the link to the owner; `Some` while the client is paused for
-    /// that.
+    /// Events that are waiting because the link to the owner is congested. The client is paused
+    /// while this is `Some`.
     unsent: Option<VecDeque<Visit>>,
 }
 
-fn frame(body: &Body) -> Bytes {
-    encoder::frame(
-        if matches!(body, Body::Text(_)) {
-            Opcode::Text
-        } else {
-            Opcode::Binary
-        },
-        body.as_bytes(),
-    )
-}
-
 impl Seat {
-    pub fn new(number: u64, key: Key, profile: Profile, peer: Peer) -> Arc<Self> {
+    pub fn new(
+        client_id: u64,
+        key: Key,
+        profile: Profile,
+        output: Weak<dyn SessionOutput>,
+    ) -> Arc<Self> {
         let route = Mutex::new(Route {
-            edge: Edge::new(number, profile),
+            edge: Edge::new(client_id, profile),
             owner: None,
             unsent: None,
         });
         Arc::new(Self {
-            number,
+            number: client_id,
             key,
-            peer,
+            output,
             route,
         })
     }
@@ -110,46 +104,26 @@ impl Seat {
         self.route.lock().edge.unfinished_bytes()
     }
 
-    fn socket(&self) -> Option<Arc<Client>> {
-        match &self.peer {
-            Peer::Socket(client) => client.upgrade(),
-            Peer::Tunnel(_) => None,
-        }
+    fn has_open_socket(&self) -> bool {
+        self.output
+            .upgrade()
+            .is_some_and(|output| !output.is_tunnel())
     }
 
-    /// `encoded` keeps the WebSocket frame for the next recipient.
-    fn write(&self, body: &Body, encoded: &mut Option<Bytes>) {
-        if let Peer::Tunnel(tunnel) = &self.peer {
-            return tunnel
-                .upgrade()
-                .iter()
-                .for_each(|tunnel| tunnel.write(body));
-        }
-
-        let Some(client) = self.socket() else { return };
-        let frame = encoded.get_or_insert_with(|| frame(body));
-        if body.as_text().is_some_and(is_large_state) {
-            client.write_state(frame)
-        } else {
-            client.write(frame)
+    fn write(&self, body: &Body, shared_frame: &mut Option<Bytes>) {
+        if let Some(output) = self.output.upgrade() {
+            output.write_message(body, shared_frame);
         }
     }
 
     fn close(&self, code: u16, reason: &str) {
-        match &self.peer {
-            Peer::Socket(client) => client
-                .upgrade()
-                .iter()
-                .for_each(|client| client.close_as(code, reason)),
-            Peer::Tunnel(tunnel) => tunnel
-                .upgrade()
-                .iter()
-                .for_each(|tunnel| tunnel.close(code, reason)),
+        if let Some(output) = self.output.upgrade() {
+            output.close_with(code, reason);
         }
     }
 
-    fn apply(&self, what: ToSocket) {
-        match what {
+    fn apply(&self, action: ToSocket) {
+        match action {
             ToSocket::Write(body) => self.write(&body, &mut None),
             ToSocket::Close(code, reason) => self.close(code, &reason),
         }
@@ -164,8 +138,8 @@ impl Seats {
         }
     }
 
-    fn get(&self, number: u64) -> Option<Arc<Seat>> {
-        self.table.read().by_number.get(&number).cloned()
+    fn get(&self, client_id: u64) -> Option<Arc<Seat>> {
+        self.table.read().by_number.get(&client_id).cloned()
     }
 
     fn all(&self) -> Vec<Arc<Seat>> {
@@ -180,14 +154,14 @@ impl Seats {
         self.table.read().by_class.keys().cloned().collect()
     }
 
-    /// Closes the clients of a class. They reconnect, and so are checked again.
+    /// Closes the clients of a class. They reconnect, and their access is then checked again.
     pub fn close_class(&self, class: &str) {
-        for seat in self
+        for session in self
             .all()
             .into_iter()
-            .filter(|seat| seat.key.class == class)
+            .filter(|session| session.key.class == class)
         {
-            seat.close(
+            session.close(
                 CloseCode::Restart.number(),
                 "the permissions for this hosted agent changed. Reconnect so that the server can check your \
                  access again",
@@ -198,204 +172,216 @@ impl Seats {
     pub fn have_owners(&self) -> bool {
         self.all()
             .iter()
-            .all(|seat| seat.route.lock().owner.is_some())
+            .all(|session| session.route.lock().owner.is_some())
     }
 
-    /// Waits until all sockets are closed, then for the code to be notified, with a timeout as some
-    /// may have no host.
+    /// Waits until all sockets are closed, and then until the agents' code has handled the close
+    /// events. The second wait has a timeout, because some instances may have no host.
     pub async fn emptied(&self) {
         let mut waited = Duration::ZERO;
         while !self.table.read().by_number.is_empty() && waited < CLOSES_HANDLED_WITHIN {
             tokio::time::sleep(REROUTE_PAUSE).await;
-            if self.all().iter().all(|seat| seat.socket().is_none()) {
+            if self.all().iter().all(|session| !session.has_open_socket()) {
                 waited += REROUTE_PAUSE;
             }
         }
     }
 
-    fn remove(&self, seat: &Seat) {
+    fn remove(&self, session: &Seat) {
         let mut table = self.table.write();
-        if table.by_number.remove(&seat.number).is_some()
-            && let Entry::Occupied(mut seats) = table.by_class.entry(seat.key.class.clone())
+        if table.by_number.remove(&session.number).is_some()
+            && let Entry::Occupied(mut sessions) = table.by_class.entry(session.key.class.clone())
         {
-            *seats.get_mut() -= 1;
-            if *seats.get() == 0 {
-                seats.remove();
+            *sessions.get_mut() -= 1;
+            if *sessions.get() == 0 {
+                sessions.remove();
             }
         }
 
-        let hash = table.hash(&seat.key);
-        table.by_key.remove(&(hash, seat.number));
+        let hash = table.hash(&session.key);
+        table.by_key.remove(&(hash, session.number));
     }
 
-    /// Writes an owner's message to clients. Messages from a former owner are dropped.
-    pub fn write(&self, from: &NodeKey, to: &[u64], body: &Body) {
-        let mut encoded = None;
-        for seat in to.iter().filter_map(|number| self.get(*number)) {
-            let is_owner = seat.route.lock().owner.as_ref() == Some(from);
+    /// Writes a message from an owner node to clients. Messages from a former owner are dropped.
+    pub fn write(&self, from: &NodeKey, client_ids: &[u64], body: &Body) {
+        let mut shared_frame = None;
+        for session in client_ids
+            .iter()
+            .filter_map(|client_id| self.get(*client_id))
+        {
+            let is_owner = session.route.lock().owner.as_ref() == Some(from);
             if is_owner {
-                seat.write(body, &mut encoded);
+                session.write(body, &mut shared_frame);
             }
         }
     }
 
-    pub fn add(self: &Arc<Self>, seat: &Arc<Seat>, connect: Event) {
-        self.forward(seat, connect);
+    pub fn add(self: &Arc<Self>, session: &Arc<Seat>, connect: Event) {
+        self.forward(session, connect);
         let mut table = self.table.write();
-        table.by_number.insert(seat.number, seat.clone());
-        *table.by_class.entry(seat.key.class.clone()).or_default() += 1;
-        let hash = table.hash(&seat.key);
-        table.by_key.insert((hash, seat.number));
+        table.by_number.insert(session.number, session.clone());
+        *table.by_class.entry(session.key.class.clone()).or_default() += 1;
+        let hash = table.hash(&session.key);
+        table.by_key.insert((hash, session.number));
         drop(table);
-        self.route(seat);
+        self.route(session);
     }
 
-    pub fn forward(self: &Arc<Self>, seat: &Arc<Seat>, event: Event) {
-        let route = &mut *seat.route.lock();
-        let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else {
+    /// Records a client's event, and sends it to the owner node if the session has one.
+    pub fn forward(self: &Arc<Self>, session: &Arc<Seat>, event: Event) {
+        let route = &mut *session.route.lock();
+        let (Some(message), Some(owner)) = (route.edge.push(event), &route.owner) else {
             return;
         };
 
         if let Some(unsent) = &mut route.unsent {
-            unsent.push_back(visit);
+            unsent.push_back(message);
         } else if self.relay.is_congested(owner) {
-            // A few clients' largest messages would overflow the link.
-            route.unsent = Some([visit].into());
-            runtime::spawn(self.clone().send_when_clear(seat.clone()));
+            // Without this pause, the largest messages of a few clients could overflow the link.
+            route.unsent = Some([message].into());
+            runtime::spawn(self.clone().send_when_clear(session.clone()));
         } else {
-            // A failed send is followed by a node-lost notification.
+            // If sending fails, the node is reported as lost, and the session is then rerouted.
             self.relay
-                .send(owner, Relayed::Visit(seat.key.clone(), visit));
+                .send(owner, Relayed::Visit(session.key.clone(), message));
         }
     }
 
-    async fn send_when_clear(self: Arc<Self>, seat: Arc<Seat>) {
-        while let Some(owner) = self.send_unsent(&seat) {
+    async fn send_when_clear(self: Arc<Self>, session: Arc<Seat>) {
+        while let Some(owner) = self.send_unsent(&session) {
             self.relay.until_clear(&owner).await;
         }
-        self.wake(&seat);
+        self.wake(&session);
     }
 
-    /// Returns the owner if some still have to wait for its link.
-    fn send_unsent(&self, seat: &Seat) -> Option<NodeKey> {
-        let route = &mut *seat.route.lock();
+    /// Sends the events that were waiting. Returns the owner node if the link is congested again
+    /// before all are sent.
+    fn send_unsent(&self, session: &Seat) -> Option<NodeKey> {
+        let route = &mut *session.route.lock();
         let mut unsent = route.unsent.take()?;
         let owner = route.owner.as_ref()?;
         while !self.relay.is_congested(owner) {
-            self.relay
-                .send(owner, Relayed::Visit(seat.key.clone(), unsent.pop_front()?));
+            self.relay.send(
+                owner,
+                Relayed::Visit(session.key.clone(), unsent.pop_front()?),
+            );
         }
         route.unsent = Some(unsent);
         Some(owner.clone())
     }
 
-    pub fn may_read(&self, seat: &Seat) -> bool {
-        let route = seat.route.lock();
+    pub fn may_read(&self, session: &Seat) -> bool {
+        let route = session.route.lock();
         route.unsent.is_none() && route.edge.may_read(&self.relay.context.limits)
     }
 
-    /// Lets a client that was paused go on, if it may.
-    pub fn wake(&self, seat: &Seat) {
-        match &seat.peer {
-            Peer::Socket(client) => client
-                .upgrade()
-                .iter()
-                .for_each(|client| client.sink.wake()),
-            Peer::Tunnel(tunnel) if self.may_read(seat) => {
-                tunnel.upgrade().iter().for_each(|tunnel| tunnel.resume())
-            }
-            Peer::Tunnel(_) => {}
+    /// Lets a paused client send again, if its session can accept more events.
+    pub fn wake(&self, session: &Seat) {
+        let Some(output) = session.output.upgrade() else {
+            return;
+        };
+
+        // A socket checks `may_read` by itself before it reads.
+        if !output.is_tunnel() || self.may_read(session) {
+            output.resume_reading();
         }
     }
 
     /// Attaches an unrouted client to the current owner, retrying until it succeeds.
-    fn route(self: &Arc<Self>, seat: &Arc<Seat>) {
-        if !self.try_route(seat) {
-            self.route_soon(seat.clone());
+    fn route(self: &Arc<Self>, session: &Arc<Seat>) {
+        if !self.try_route(session) {
+            self.route_soon(session.clone());
         }
     }
 
-    fn try_route(&self, seat: &Seat) -> bool {
-        let mut route = seat.route.lock();
+    fn try_route(&self, session: &Seat) -> bool {
+        let mut route = session.route.lock();
         if route.owner.is_some() {
             return true;
         }
 
-        let owner = self.relay.owner(&seat.key);
+        let owner = self.relay.owner(&session.key);
         if self.relay.is_congested(&owner) {
             return false;
         }
 
-        // The introduction has them.
-        route.unsent.iter_mut().for_each(VecDeque::clear);
-        let send = |visit| {
+        // The introduction includes all unfinished events, so they must not be sent separately.
+        if let Some(unsent) = &mut route.unsent {
+            unsent.clear();
+        }
+
+        let send = |message| {
             self.relay
-                .send(&owner, Relayed::Visit(seat.key.clone(), visit))
+                .send(&owner, Relayed::Visit(session.key.clone(), message))
         };
-        let sent = route
+        let sent_count = route
             .edge
             .introduction()
             .into_iter()
             .map(send)
             .take_while(|is_sent| *is_sent)
             .count();
-        route.owner = (sent > 0).then_some(owner);
-        sent > 0
+        route.owner = (sent_count > 0).then_some(owner);
+        sent_count > 0
     }
 
-    fn route_soon(self: &Arc<Self>, seat: Arc<Seat>) {
-        let seats = self.clone();
+    fn route_soon(self: &Arc<Self>, session: Arc<Seat>) {
+        let registry = self.clone();
         runtime::spawn(async move {
             tokio::time::sleep(REROUTE_PAUSE).await;
-            seats.route(&seat);
+            registry.route(&session);
         });
     }
 
-    /// Whether all local clients of an instance are attached to `node`. Routes unattached ones
-    /// first.
+    /// Returns whether all local clients of an instance are attached to `node`. Clients without an
+    /// owner are routed first.
     pub fn have_joined(&self, key: &Key, node: &NodeKey) -> bool {
-        let seats: Vec<_> = self.table.read().of(key).cloned().collect();
-        seats
-            .iter()
-            .all(|seat| self.try_route(seat) && seat.route.lock().owner.as_ref() == Some(node))
+        let sessions: Vec<_> = self.table.read().of(key).cloned().collect();
+        sessions.iter().all(|session| {
+            self.try_route(session) && session.route.lock().owner.as_ref() == Some(node)
+        })
     }
 
-    pub fn handle_message(self: &Arc<Self>, from: &NodeKey, number: u64, message: ToEdge) {
-        let Some(seat) = self.get(number) else { return };
-        let mut route = seat.route.lock();
+    pub fn handle_message(self: &Arc<Self>, from: &NodeKey, client_id: u64, message: ToEdge) {
+        let Some(session) = self.get(client_id) else {
+            return;
+        };
+        let mut route = session.route.lock();
         match message {
-            // Accepted from a former owner too, whose code considers the client gone.
+            // A close is accepted from a former owner too, because the agent's code already
+            // considers the client gone.
             ToEdge::Close(..) => {}
             _ if route.owner.as_ref() != Some(from) => return,
-            ToEdge::Gone => self.remove(&seat),
+            ToEdge::Gone => self.remove(&session),
             ToEdge::Moved(_) => {
                 route.owner = None;
-                self.route_soon(seat.clone());
+                self.route_soon(session.clone());
             }
             _ => {}
         }
 
         let was_paused = !route.edge.may_read(&self.relay.context.limits);
-        let what = route.edge.hear(message);
+        let action = route.edge.hear(message);
         drop(route);
-        what.into_iter().for_each(|what| seat.apply(what));
+
+        if let Some(action) = action {
+            session.apply(action);
+        }
         if was_paused {
-            self.wake(&seat);
+            self.wake(&session);
         }
     }
 
     pub fn owner_lost(self: &Arc<Self>, node: &NodeKey) {
-        for seat in self.all() {
-            let mut route = seat.route.lock();
+        for session in self.all() {
+            let mut route = session.route.lock();
             if route.owner.take_if(|owner| owner == node).is_some() {
-                route
-                    .edge
-                    .owner_lost()
-                    .into_iter()
-                    .for_each(|what| seat.apply(what));
+                for action in route.edge.owner_lost() {
+                    session.apply(action);
+                }
                 drop(route);
-                self.wake(&seat);
-                self.route_soon(seat.clone());
+                self.wake(&session);
+                self.route_soon(session.clone());
             }
         }
     }

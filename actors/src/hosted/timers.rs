@@ -1,5 +1,6 @@
-//! Runs due timers. Every node polls for them and one leases each. It renews the lease while the
-//! method runs, so another node takes over if it fails.
+//! Runs the timers of hosted agents when they are due. Every node polls the store for due timers,
+//! and the node that finds a timer takes a lease on it. That node renews the lease while the
+//! timer's method runs, so another node takes over if it fails.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,9 +16,9 @@ use smol_str::SmolStr;
 use tokio::sync::Notify;
 
 use super::classes::Classes;
-use super::jobs::retry_until_stored;
 use super::offers::Offers;
 use super::requests::Requests;
+use super::store_errors::retry_until_stored;
 use crate::context::Context;
 use crate::ports::store::{DueTimer, StoreResult};
 use crate::runtime;
@@ -26,11 +27,11 @@ use crate::runtime;
 const LEASE_MS: i64 = 10_000;
 /// Interval of lease renewals.
 const RENEW_EVERY_MS: u64 = 3_000;
-/// Approximate limit on running timers per owner on this node, so that hung ones do not block other
-/// owners.
+/// The approximate limit on one user's running timers on this node. It keeps a user's hung timers
+/// from blocking other users.
 const RUNNING_MAX: usize = 1_000;
 const LEASED_AT_ONCE: usize = 100;
-/// Retry delay for a timer whose agent was unreachable.
+/// The retry delay for a timer whose agent could not be reached.
 const UNREACHED_MS: i64 = 1_000;
 
 /// Timers that this node runs.
@@ -73,7 +74,7 @@ impl Timers {
         self.wake.notify_one();
     }
 
-    /// An increasing number that orders timers with the same due time.
+    /// Returns an increasing number, which orders timers that are due at the same time.
     pub(super) fn next_number(&self) -> u64 {
         let now = self.context.environment.now().unix_ms_unsigned() * 1_000;
         let next = |last: u64| Some(now.max(last + 1));
@@ -84,8 +85,8 @@ impl Timers {
         now.max(last + 1)
     }
 
-    /// Returns when a timer has been set or has finished, so that others may be due before the next
-    /// poll.
+    /// Waits until a timer has been set or has finished. Another timer may then be due before the
+    /// next regular poll.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }
@@ -93,13 +94,13 @@ impl Timers {
     /// Renews the leases of running timers, and starts due ones unless the node is draining.
     pub async fn poll(self: &Arc<Self>, is_draining: bool) -> StoreResult<()> {
         let now = self.context.environment.now();
-        let until = now.plus_ms(LEASE_MS);
+        let lease_end = now.plus_ms(LEASE_MS);
         let now_ms = self.context.environment.monotonic_ms();
         if now_ms >= self.renewed_at_ms.load(Ordering::Relaxed) + RENEW_EVERY_MS {
             self.renewed_at_ms.store(now_ms, Ordering::Relaxed);
             let running: Vec<_> = self.running.lock().values().cloned().collect();
             if !running.is_empty() {
-                self.context.store.keep_timers(running, until).await?;
+                self.context.store.keep_timers(running, lease_end).await?;
             }
         }
 
@@ -111,31 +112,29 @@ impl Timers {
         let leased = self
             .context
             .store
-            .take_timers(classes, now, until, LEASED_AT_ONCE)
+            .take_timers(classes, now, lease_end, LEASED_AT_ONCE)
             .await?;
         if leased.len() == LEASED_AT_ONCE {
             self.wake();
         }
 
-        for due in leased {
-            let name = (due.key.clone(), due.number);
-            // Still running here: its lease expired while the store was unavailable.
-            if self
+        for due_timer in leased {
+            let timer_key = (due_timer.key.clone(), due_timer.number);
+            let previous = self
                 .running
                 .lock()
-                .insert(name.clone(), due.clone())
-                .as_ref()
-                == Some(&due)
-            {
+                .insert(timer_key.clone(), due_timer.clone());
+            // The timer is still running here if its lease expired while the store was unavailable.
+            if previous.as_ref() == Some(&due_timer) {
                 continue;
             }
 
             let timers = self.clone();
             runtime::spawn(async move {
-                timers.run(&due).await;
+                timers.run(&due_timer).await;
                 let mut running = timers.running.lock();
-                if running.get(&name) == Some(&due) {
-                    running.remove(&name);
+                if running.get(&timer_key) == Some(&due_timer) {
+                    running.remove(&timer_key);
                 }
                 // The instance's next timer may be due.
                 timers.wake();
@@ -145,7 +144,8 @@ impl Timers {
         Ok(())
     }
 
-    /// Classes that have a host and whose owners are below `RUNNING_MAX` on this node.
+    /// Returns the classes whose timers may start. Such a class has a host, and its owner is below
+    /// the limit of running timers on this node.
     async fn classes_with_room(&self) -> StoreResult<Vec<SmolStr>> {
         let offers = self.offers.all().into_iter().filter(|offer| offer.is_open);
         let classes: BTreeSet<_> = offers
@@ -158,10 +158,9 @@ impl Timers {
 
         let mut counts: HashMap<SmolStr, usize> =
             classes.iter().map(|class| (class.clone(), 0)).collect();
-        self.running
-            .lock()
-            .keys()
-            .for_each(|(key, _)| *counts.entry(key.class.clone()).or_default() += 1);
+        for (key, _) in self.running.lock().keys() {
+            *counts.entry(key.class.clone()).or_default() += 1;
+        }
 
         let mut owners = HashMap::new();
         let mut by_owner = HashMap::<_, usize>::new();
@@ -177,24 +176,26 @@ impl Timers {
             .collect())
     }
 
-    async fn run(&self, due: &DueTimer) {
-        let DueTimer { key, timer, .. } = due;
-        let next = || timer.clone().after_run(self.context.environment.now());
+    /// Runs a timer with retries, and then deletes it or schedules its next occurrence.
+    async fn run(&self, due_timer: &DueTimer) {
+        let DueTimer { key, timer, .. } = due_timer;
+        let next_occurrence = || timer.clone().after_run(self.context.environment.now());
         let mut attempt = 1;
         let mut interruptions = 0;
+
         loop {
             let firing = Firing {
                 timer: timer.clone(),
                 attempt,
-                next_at: next().map(|next| next.at),
+                next_at: next_occurrence().map(|next_occurrence| next_occurrence.at),
             };
-            let inquiry = Inquiry {
+            let request = Inquiry {
                 event: Event::Timer(Box::new(firing)),
                 props: None,
                 again: interruptions > 0,
             };
 
-            match self.requests.send(key, inquiry).await.ended().await {
+            match self.requests.send(key, request).await.ended().await {
                 Err(Failure::Threw) if attempt < timer.attempts => {
                     tokio::time::sleep(Duration::from_millis(timer.pause_after_ms(attempt))).await;
                     attempt += 1;
@@ -211,10 +212,10 @@ impl Timers {
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {
                     let later = self.context.environment.now().plus_ms(UNREACHED_MS);
                     // If this fails, the lease expires by itself.
-                    let _postponed = self
+                    let _ = self
                         .context
                         .store
-                        .keep_timers(vec![due.clone()], later)
+                        .keep_timers(vec![due_timer.clone()], later)
                         .await;
                     return;
                 }
@@ -231,6 +232,11 @@ impl Timers {
             }
         }
 
-        retry_until_stored(|| self.context.store.end_timer(due.clone(), next())).await;
+        retry_until_stored(|| {
+            self.context
+                .store
+                .end_timer(due_timer.clone(), next_occurrence())
+        })
+        .await;
     }
 }

@@ -1,14 +1,16 @@
-//! A host's connections to instances of its own classes, carried by its link. They serve stubs and
-//! the host's own port.
+//! A tunnel lets a host (a process that runs hosted agents) connect as a client to an instance of
+//! one of its own classes. The tunnel's frames travel over the host's existing connection. Hosts
+//! use tunnels for calls from outside an instance, and for the clients of the host's own port.
 //!
-//! To the instance a tunnel is a client like any other, so it outlasts sleep and moves. All tunnels
-//! share the link, which must not pause for one. So the host asks for room now and then, and a
-//! tunnel that runs too far ahead is closed.
+//! The instance treats a tunnel like any other client, so the tunnel stays open when the instance
+//! sleeps or moves. The host's connection cannot be paused for a single tunnel. Instead, the host
+//! regularly asks whether it may send more, and a tunnel that gets too far ahead is closed.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use muster_protocol::hosted::edge::Profile;
 use muster_protocol::hosted::event::{Body, Closed, Event};
 use muster_protocol::hosted::frame::{Class, ToHost, TunnelFrame};
@@ -17,37 +19,45 @@ use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::host::Host;
-use super::seats::{Peer, Seat, Seats};
+use super::seats::{Seat, Seats, SessionOutput};
 use crate::runtime::span;
 
-/// No socket has this URL, so the instance's code knows that the client is its owner's.
+/// The URL that the instance sees for a tunnel. No WebSocket can have this URL, so the instance's
+/// code knows that the client is one of its own hosts.
 const URL: &str = "muster:tunnel";
-/// The unhandled messages of a tunnel may exceed the instance's queue by so many of the largest
-/// size.
+/// A tunnel's unhandled messages may exceed the instance's queue limit by this many messages of the
+/// maximum size.
 const LARGEST_MESSAGES_MAX: usize = 4;
 
-pub(super) struct Tunnel {
+/// The host session that carries the tunnels' frames.
+pub(super) trait TunnelCarrier: Send + Sync + 'static {
+    fn send(self: &Arc<Self>, frame: &ToHost<'_>);
+    /// Returns whether more output would put the whole session at risk of being dropped.
+    fn is_overloaded(&self) -> bool;
+}
+
+struct Tunnel<C> {
+    /// The number that the host chose for the tunnel.
     number: u64,
-    host: Weak<Host>,
+    host: Weak<C>,
     seat: Arc<Seat>,
-    /// Set once the host was told to close it.
+    /// Set once the host has been told to close the tunnel.
     is_closing: AtomicBool,
+    /// Set while the host is waiting for permission to send more.
     is_waiting: AtomicBool,
 }
 
-impl Tunnel {
-    pub fn write(&self, body: &Body) {
-        let Some(host) = self
-            .host
-            .upgrade()
-            .filter(|_| !self.is_closing.load(Ordering::Relaxed))
-        else {
+impl<C: TunnelCarrier> SessionOutput for Tunnel<C> {
+    fn write_message(self: Arc<Self>, body: &Body, _shared_frame: &mut Option<Bytes>) {
+        let Some(host) = self.host.upgrade() else {
             return;
         };
+        if self.is_closing.load(Ordering::Relaxed) {
+            return;
+        }
 
         if host.is_overloaded() {
-            return self.close(
+            return self.close_with(
                 CloseCode::Overloaded.number(),
                 "the client is reading too slowly",
             );
@@ -60,8 +70,7 @@ impl Tunnel {
         });
     }
 
-    /// Tells a host that waits that it may send again.
-    pub fn resume(&self) {
+    fn resume_reading(&self) {
         if self.is_waiting.swap(false, Ordering::SeqCst)
             && let Some(host) = self.host.upgrade()
         {
@@ -69,7 +78,7 @@ impl Tunnel {
         }
     }
 
-    pub fn close(&self, code: u16, reason: &str) {
+    fn close_with(&self, code: u16, reason: &str) {
         if !self.is_closing.swap(true, Ordering::Relaxed)
             && let Some(host) = self.host.upgrade()
         {
@@ -80,19 +89,26 @@ impl Tunnel {
             });
         }
     }
+
+    fn is_tunnel(&self) -> bool {
+        true
+    }
 }
 
-pub(super) struct Tunnels {
+/// The tunnels of one host.
+pub(super) struct Tunnels<C> {
     seats: Arc<Seats>,
-    host: Weak<Host>,
-    /// `None` once the host is lost.
-    open: Mutex<Option<HashMap<u64, Arc<Tunnel>>>>,
+    host: Weak<C>,
+    /// The open tunnels by number, or `None` once the host's session has ended.
+    open: Mutex<Option<TunnelsByNumber<C>>>,
 }
 
-impl Tunnels {
-    pub fn new(seats: Arc<Seats>, host: Weak<Host>) -> Arc<Self> {
+type TunnelsByNumber<C> = HashMap<u64, Arc<Tunnel<C>>>;
+
+impl<C: TunnelCarrier> Tunnels<C> {
+    pub fn new(sessions: Arc<Seats>, host: Weak<C>) -> Arc<Self> {
         Arc::new(Self {
-            seats,
+            seats: sessions,
             host,
             open: Mutex::new(Some(HashMap::new())),
         })
@@ -127,7 +143,7 @@ impl Tunnels {
                     self.seats.add(&tunnel.seat, Event::Connect(Vec::new()));
                     open.insert(number, tunnel);
                 } else {
-                    tunnel.close(
+                    tunnel.close_with(
                         CloseCode::Overloaded.number(),
                         "the host has too many open connections to hosted agents (`limits.hosted_tunnels_per_host_max`)",
                     );
@@ -160,7 +176,7 @@ impl Tunnels {
         Ok(())
     }
 
-    fn create(&self, number: u64, key: Key, id: SmolStr) -> Arc<Tunnel> {
+    fn create(&self, number: u64, key: Key, id: SmolStr) -> Arc<Tunnel<C>> {
         let profile = Profile {
             id,
             url: URL.into(),
@@ -168,28 +184,23 @@ impl Tunnels {
             ..Profile::default()
         };
 
-        Arc::new_cyclic(|tunnel| Tunnel {
+        Arc::new_cyclic(|tunnel: &Weak<Tunnel<C>>| Tunnel {
             number,
             host: self.host.clone(),
-            seat: Seat::new(
-                self.seats.relay.number(),
-                key,
-                profile,
-                Peer::Tunnel(tunnel.clone()),
-            ),
+            seat: Seat::new(self.seats.relay.number(), key, profile, tunnel.clone()),
             is_closing: AtomicBool::new(false),
             is_waiting: AtomicBool::new(false),
         })
     }
 
-    fn forward(&self, tunnel: &Tunnel, body: Body) {
+    fn forward(&self, tunnel: &Tunnel<C>, body: Body) {
         let limits = &self.seats.relay.context.limits;
-        let most = limits
+        let unfinished_bytes_max = limits
             .hosted_message_bytes_max
             .saturating_mul(LARGEST_MESSAGES_MAX)
             .saturating_add(limits.hosted_queue_bytes_max);
-        if tunnel.seat.unfinished_bytes() > most {
-            tunnel.close(
+        if tunnel.seat.unfinished_bytes() > unfinished_bytes_max {
+            tunnel.close_with(
                 CloseCode::Overloaded.number(),
                 "too many messages are queued for this agent. Retry later",
             );
@@ -200,10 +211,11 @@ impl Tunnels {
         }
     }
 
+    /// Tells the instances that all of the host's tunnels have closed.
     pub fn host_lost(self: &Arc<Self>) {
         let tunnels = self.clone();
-        // Spawned, because a write to one of these tunnels may have lost the host, and still holds
-        // the lock of its seat.
+        // This runs in a new task. The session may have ended during a write to one of these
+        // tunnels, and that write still holds the lock of the tunnel's client session.
         span::spawn(async move {
             let open = tunnels.open.lock().take();
             for tunnel in open.into_iter().flat_map(HashMap::into_values) {

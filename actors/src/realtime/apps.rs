@@ -1,4 +1,5 @@
-//! Apps and their keys. A change here also reaches the caches and connections of every node.
+//! Manages realtime apps and their keys. Each change is also applied to the caches and the open
+//! connections of every node.
 
 use std::sync::Arc;
 
@@ -11,10 +12,9 @@ use super::directory::Directory;
 use super::end_users::EndUsers;
 use super::keys::Keys;
 use super::node_requests::{NodeRequest, Nodes};
-use super::peer::Peer;
+use super::socket::PeerHandle;
 use super::usage::Meters;
 use crate::agents::notices::Notices;
-use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::ports::store::{Page, PageRequest, StoreResult};
 
@@ -48,6 +48,7 @@ impl Apps {
         self.context.store.app_agents(app).await
     }
 
+    /// Returns the app that the agent is bound to.
     pub async fn of_agent(&self, agent: AgentId) -> StoreResult<App> {
         self.context.store.app_of_agent(agent).await
     }
@@ -55,12 +56,12 @@ impl Apps {
     pub async fn create_key(
         &self,
         key: AppKey,
-        made_by: Option<CredentialId>,
+        created_by: Option<CredentialId>,
         keys_max: usize,
     ) -> StoreResult<()> {
         self.context
             .store
-            .create_app_key(key, made_by, keys_max)
+            .create_app_key(key, created_by, keys_max)
             .await
     }
 
@@ -69,11 +70,12 @@ impl Apps {
     }
 
     /// # Errors
-    /// `Conflict` if the app has changed since it was read; `AlreadyExists` if an agent is bound to
-    /// another app.
+    /// Fails with `Conflict` if the app has changed since it was read, and with `AlreadyExists` if
+    /// one of the agents is bound to another app.
     pub async fn save(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
         let id = app.id;
         self.context.store.save_app(app, agents).await?;
+
         // New channel features also apply to existing connections.
         self.reload(id).await;
         self.nodes.request(NodeRequest::Changed(id)).await;
@@ -91,7 +93,7 @@ impl Apps {
         Ok(())
     }
 
-    /// Returns the number of connections closed on this node.
+    /// Revokes a key, and returns the number of connections that this closed on this node.
     pub async fn revoke_key(&self, app: AppId, key: AppKeyId) -> StoreResult<usize> {
         self.context
             .store
@@ -100,9 +102,11 @@ impl Apps {
         Ok(self.end_keys(&[key]))
     }
 
+    /// Rereads an app from the store, and applies its settings to this node's connections.
     pub(super) async fn reload(&self, id: AppId) {
         self.keys.forget_app(id);
         self.end_users.forget_app(id);
+
         match self.context.store.app(None, id).await {
             Ok(app) => {
                 self.meters.configure(&app);
@@ -114,8 +118,8 @@ impl Apps {
         }
     }
 
-    /// Closes connections that use an agent's peer id without being that agent, or whose agent was
-    /// unbound.
+    /// Closes the connections that use an agent's peer id without being that agent, and the
+    /// connections of agents that are no longer bound to the app.
     async fn close_false_agents(&self, app: &App) {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,
@@ -124,31 +128,34 @@ impl Apps {
             }
         };
 
-        let is_false = |peer: &Arc<Peer>| match peer.agent() {
+        let is_impostor = |peer: &dyn PeerHandle| match peer.agent() {
             Some(agent) => !agents.contains(&agent),
-            None => app.is_bound && agent_of(&peer.grant.peer).is_some(),
+            None => app.is_bound && agent_of(&peer.socket().grant.peer).is_some(),
         };
 
-        for peer in self
-            .directory
-            .all()
-            .iter()
-            .filter(|peer| peer.app() == app.id && is_false(peer))
-        {
-            peer.close(
-                CloseCode::InvalidToken,
-                "this peer id is reserved for an agent. Connect with another peer id",
-            );
+        for peer in self.directory.all() {
+            let socket = peer.socket();
+            if socket.app() == app.id && is_impostor(&*peer) {
+                socket.close(
+                    CloseCode::InvalidToken,
+                    "this peer id is reserved for an agent. Connect with another peer id",
+                );
+            }
         }
     }
 
+    /// Evicts the keys from the cache and closes their connections on all nodes. Returns the number
+    /// of connections closed on this node.
     fn end_keys(&self, keys: &[AppKeyId]) -> usize {
-        keys.iter().for_each(|key| self.keys.forget(*key));
-        let ended: Vec<_> = keys
+        for key in keys {
+            self.keys.forget(*key);
+        }
+
+        let credential_ids: Vec<_> = keys
             .iter()
             .map(|key| CredentialId::from_bytes(*key.as_bytes()))
             .collect();
         self.notices
-            .credentials_ended(&ended, "the key was revoked")
+            .credentials_ended(&credential_ids, "the key was revoked")
     }
 }

@@ -1,12 +1,13 @@
-//! Connects the peers of agent-bound apps to the rest of the node.
+//! Lets a realtime connection reach agents, their presence and their tasks' streams. It is used
+//! only in apps that are bound to agents.
 //!
-//! Such a peer uses Phoenix connections within the node. The usual rules, rates and bounds
-//! therefore apply, and there is no second path to streams or presence; the price is the memory of
-//! two connections per peer. [`muster_protocol::realtime::bridge`] maps names and events between
-//! the two sides.
+//! Those features are served over Phoenix channels, so the bridge opens Phoenix sockets inside the
+//! process and translates between the two protocols. The usual permissions and limits therefore
+//! apply, and streams and presence need no second implementation. The cost is the memory of up to
+//! two extra sockets per peer. [`muster_protocol::realtime::bridge`] maps the names and events.
 
 use std::collections::HashMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
@@ -25,385 +26,332 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
-use super::peer::Peer;
 use super::replay::ChannelPosition;
-use super::usage::Reservation;
-use crate::connections::handler::SocketHandler;
+use super::socket::{PeerHandle, PeerSocket};
+use super::usage::{Meter, Reservation};
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 use crate::ports::store::SubscriptionKey;
 use crate::runtime::span;
+use crate::services::Core;
 
-/// Backlog limit for a peer. Beyond it, frames queue in the in-process socket, whose slow-consumer
-/// rules apply.
-const WAITING_BYTES_MAX: usize = 256 * 1024;
+/// How many bytes may wait to be sent to the peer. Further frames stay in the Phoenix socket, which
+/// applies its own rules for slow clients.
+const BACKLOG_BYTES_MAX: usize = 256 * 1024;
 
-/// A peer's in-process sockets.
+/// A Phoenix topic, and the socket endpoint (mount) that serves it.
+pub(super) struct BridgedTopic {
+    pub mount: Mount,
+    pub name: String,
+}
+
+/// Returns the Phoenix topic that a channel maps to, or `None` for an ordinary channel.
+///
+/// # Errors
+/// Fails if the peer is not an agent and its token does not list the exact channel. A pattern never
+/// grants access to the topics of the app's owner.
+pub(super) fn bridged_topic(
+    peer: &dyn PeerHandle,
+    meter: &Meter,
+    channel: &str,
+) -> Result<Option<BridgedTopic>, Problem> {
+    if !meter.is_bound() {
+        return Ok(None);
+    }
+
+    let is_agent = peer.agent().is_some();
+    let Some((mount, name)) = bridge::topic_of(channel, is_agent)? else {
+        return Ok(None);
+    };
+    if !is_agent && !peer.socket().grant.names(channel) {
+        return Err(Problem::ChannelNotAuthorized);
+    }
+
+    Ok(Some(BridgedTopic { mount, name }))
+}
+
+/// The in-process Phoenix sockets of one realtime connection.
 pub(super) struct Bridge {
-    /// The sockets' identity: an agent, or the app's owner.
+    core: Arc<Core>,
+    meter: Arc<Meter>,
+    /// The connection, which owns this bridge.
+    peer: Weak<dyn PeerHandle>,
+    /// The identity of the Phoenix sockets: an agent, or the app's owner.
     principal: Principal,
-    sockets: [OnceLock<InnerSocket>; 2],
-    state: Mutex<State>,
+    /// The socket for agent topics and task streams. Both sockets are opened on first use.
+    task_socket: OnceLock<InnerSocket>,
+    /// The socket for messages and for the list of online agents.
+    main_socket: OnceLock<InnerSocket>,
+    state: Mutex<BridgeState>,
+    myself: Weak<Self>,
 }
 
 #[derive(Default)]
-struct State {
-    references: u64,
-    pending: HashMap<u64, Pending>,
-    channels: HashMap<SmolStr, Channel>,
+struct BridgeState {
+    /// The Phoenix `ref` of the latest request.
+    last_ref: u64,
+    /// The requests that await a reply, by `ref`.
+    pending_requests: HashMap<u64, PendingBridgeRequest>,
+    /// The joined topics, by name.
+    channels: HashMap<SmolStr, BridgedChannel>,
 }
 
-/// A channel bridged to a Phoenix topic.
-struct Channel {
-    /// The name the peer subscribed with.
+/// A joined Phoenix topic.
+struct BridgedChannel {
+    /// The channel name that the peer subscribed with. It is empty for the topics that the bridge
+    /// joins by itself.
     name: SmolStr,
-    join: u64,
+    join_ref: u64,
     mount: Mount,
-    online: Option<Online>,
-    /// Frames buffered until the peer has read the subscription's reply.
-    held: Option<Vec<Bytes>>,
-    /// On a task's stream: how far the peer has been sent it.
-    position: Option<Position>,
-    /// The last seq among the buffered frames.
-    held_seq: Option<u64>,
+    online_agents: Option<Online>,
+    /// Frames that are buffered until the peer has read the subscription's reply.
+    buffer: Option<Vec<Bytes>>,
+    /// The highest chunk sequence number in `buffer`.
+    last_buffered_seq: Option<u64>,
+    /// Set if the topic is a task's stream.
+    position: Option<BridgedStreamPosition>,
 }
 
+/// How much of a task's stream the peer has been sent.
 #[derive(Clone, Copy)]
-pub(super) struct Position {
-    pub key: SubscriptionKey,
-    pub seq: Option<u64>,
+pub(super) struct BridgedStreamPosition {
+    /// The key under which the position is saved if the server closes the connection.
+    pub resume_key: SubscriptionKey,
+    pub last_seq: Option<u64>,
 }
 
-impl Channel {
-    fn note_seq(&mut self, payload: &RawValue) {
-        #[derive(Deserialize)]
-        struct Chunk {
-            seq: u64,
-        }
-        let Some(position) = &mut self.position else {
-            return;
-        };
-
-        let seq = if self.held.is_some() {
-            &mut self.held_seq
-        } else {
-            &mut position.seq
-        };
-        *seq = serde_json::from_str(payload.get())
-            .ok()
-            .map(|Chunk { seq }| seq)
-            .max(*seq);
-    }
-}
-
-/// A pending request and its `requestId`.
-enum Pending {
+/// A Phoenix request that was made on behalf of the peer's request `request_id`.
+enum PendingBridgeRequest {
     Join {
         topic: SmolStr,
-        request: Option<Box<str>>,
-        resumes: bool,
+        request_id: Option<Box<str>>,
+        is_resuming: bool,
     },
-    Other {
-        request: Option<Box<str>>,
+    Push {
+        request_id: Option<Box<str>>,
+        /// Charged to the app's message quota if the push succeeds.
         reservation: Option<Reservation>,
     },
 }
 
-impl Listener for Peer {
-    fn has_room(&self) -> bool {
-        self.sink.backlog()
-            + self
-                .bridge_state()
-                .map_or(0, |state| state.lock().held_bytes())
-            <= WAITING_BYTES_MAX
-    }
-
-    /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not
-    /// send to the socket.
-    fn hear(&self, heard: &ServerMessage<'_>) {
-        let Some(state) = self.bridge_state() else {
-            return;
-        };
-
-        let mut state = state.lock();
-        if heard.event == phoenix::REPLY {
-            let pending = heard
-                .reference
-                .and_then(|reference| state.pending.remove(&reference));
-            if let (Some(pending), Ok(reply)) = (pending, serde_json::from_str(heard.payload.get()))
-            {
-                self.handle_reply(&mut state, pending, &reply);
-            }
-            return;
+impl BridgedChannel {
+    /// Advances the stream position if the payload is a chunk.
+    fn record_seq(&mut self, payload: &RawValue) {
+        #[derive(Deserialize)]
+        struct Chunk {
+            seq: u64,
         }
 
-        // Ignore frames left over from an earlier join.
-        let is_current =
-            |channel: &&mut Channel| heard.join.is_none_or(|join| join == channel.join);
-        let Some(channel) = state.channels.get_mut(&*heard.topic).filter(is_current) else {
+        let Some(position) = &mut self.position else {
             return;
         };
-
-        let own = &self.grant.peer;
-        let frames = match &*heard.event {
-            phoenix::CLOSE => {
-                state.channels.remove(&*heard.topic);
-                return;
-            }
-            // The client reconnects and resubscribes from its last seq.
-            phoenix::ERROR => {
-                return self.close(
-                    CloseCode::Disconnected,
-                    "a server error interrupted one of this connection's channels. Reconnect",
-                );
-            }
-            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
-            phoenix::PRESENCE_STATE => {
-                vec![channel.online.get_or_insert_default().begin(
-                    &channel.name,
-                    own,
-                    heard.payload,
-                )]
-            }
-            phoenix::PRESENCE_DIFF => {
-                channel
-                    .online
-                    .get_or_insert_default()
-                    .change(&channel.name, own, heard.payload)
-            }
-            event::NEW_MESSAGE if heard.is_only_a_hint() => return,
-            event::NEW_MESSAGE if heard.topic.starts_with("messages:") => {
-                let Some((id, frame)) = bridge::direct(heard.payload) else {
-                    return;
-                };
-                self.acknowledge_message(heard.topic.as_ref().into(), id);
-                vec![frame]
-            }
-            event => {
-                channel.note_seq(heard.payload);
-                let name = Some(channel.name.as_str()).filter(|name| !name.is_empty());
-                vec![bridge::told(name, event, heard.payload)]
-            }
+        let last_seq = if self.buffer.is_some() {
+            &mut self.last_buffered_seq
+        } else {
+            &mut position.last_seq
         };
 
-        let frames = frames.iter().map(|frame| encoder::text(frame));
-        match &mut channel.held {
-            Some(held) => held.extend(frames),
-            None => frames.for_each(|frame| self.broadcast(&frame)),
-        }
-    }
-
-    fn when_read(&self, call: WhenRead) {
-        self.life.when_read(&self.sink, call);
-    }
-
-    /// The credential ended or the peer was too slow. Clients reconnect after this close code and
-    /// authenticate again. A draining node closes the peer itself.
-    fn ended(&self) {
-        if self.is_there() && !self.realtime.core.is_draining() {
-            self.close(
-                CloseCode::Disconnected,
-                "the connection to the node has ended. Reconnect",
-            );
+        if let Ok(Chunk { seq }) = serde_json::from_str(payload.get()) {
+            *last_seq = Some(seq).max(*last_seq);
         }
     }
 }
 
-impl State {
-    fn held_bytes(&self) -> usize {
+impl BridgeState {
+    fn buffered_bytes(&self) -> usize {
         self.channels
             .values()
-            .flat_map(|channel| channel.held.iter().flatten())
+            .flat_map(|channel| channel.buffer.iter().flatten())
             .map(Bytes::len)
             .sum()
     }
 
-    /// The reference for a request. `None` is the bridge's own, whose reply is discarded.
-    fn next(&mut self, pending: Option<Pending>) -> u64 {
-        self.references += 1;
-        self.pending
-            .extend(pending.map(|pending| (self.references, pending)));
-        self.references
+    /// Returns the `ref` for a new request. If `pending` is `None`, the reply will be ignored.
+    fn next_ref(&mut self, pending: Option<PendingBridgeRequest>) -> u64 {
+        self.last_ref += 1;
+        if let Some(pending) = pending {
+            self.pending_requests.insert(self.last_ref, pending);
+        }
+        self.last_ref
     }
-}
-
-/// A mount's index in `Bridge::sockets`.
-const fn line(mount: Mount) -> usize {
-    if matches!(mount, Mount::Main) { 1 } else { 0 }
 }
 
 impl Bridge {
-    pub fn new(principal: Principal) -> Self {
-        Self {
+    pub fn new(
+        core: Arc<Core>,
+        meter: Arc<Meter>,
+        peer: Weak<dyn PeerHandle>,
+        principal: Principal,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|myself| Self {
+            core,
+            meter,
+            peer,
             principal,
-            sockets: Default::default(),
+            task_socket: OnceLock::new(),
+            main_socket: OnceLock::new(),
             state: Mutex::default(),
-        }
-    }
-}
-
-impl Peer {
-    pub(super) fn agent(&self) -> Option<AgentId> {
-        self.bridge.as_ref()?.principal.agent
+            myself: myself.clone(),
+        })
     }
 
-    fn bridge_state(&self) -> Option<&Mutex<State>> {
-        self.bridge.as_ref().map(|bridge| &bridge.state)
+    pub fn agent(&self) -> Option<AgentId> {
+        self.principal.agent
     }
 
-    /// The in-process sockets opened so far.
-    pub(super) fn inner_sockets(&self) -> impl Iterator<Item = &InnerSocket> {
-        self.bridge
-            .iter()
-            .flat_map(|bridge| &bridge.sockets)
+    /// Returns the Phoenix sockets that have been opened so far.
+    pub fn sockets(&self) -> impl Iterator<Item = &InnerSocket> {
+        [&self.task_socket, &self.main_socket]
+            .into_iter()
             .filter_map(OnceLock::get)
     }
 
-    fn inner_socket(&self, mount: Mount) -> Result<&InnerSocket, Problem> {
-        let bridge = self.bridge.as_ref().ok_or(Problem::ChannelNotAuthorized)?;
-        let socket = &bridge.sockets[line(mount)];
-        if let Some(socket) = socket.get() {
+    fn get_or_open_socket(&self, mount: Mount) -> Result<&InnerSocket, Problem> {
+        let cell = if mount == Mount::Main {
+            &self.main_socket
+        } else {
+            &self.task_socket
+        };
+        if let Some(socket) = cell.get() {
             return Ok(socket);
         }
 
-        let made = InnerSocket::open(
-            &self.realtime.core,
+        let socket = InnerSocket::open(
+            &self.core,
             mount,
-            bridge.principal.clone(),
+            self.principal.clone(),
             self.myself.clone(),
-        );
-        let made = made.ok_or(Problem::ChannelLimitExceeded)?;
-        Ok(socket.get_or_init(|| made))
+        )
+        .ok_or(Problem::ChannelLimitExceeded)?;
+        Ok(cell.get_or_init(|| socket))
     }
 
-    fn send_inner(&self, mount: Mount, text: &str) -> Result<(), Problem> {
-        if self.inner_socket(mount)?.send(text) {
+    fn send(&self, mount: Mount, text: &str) -> Result<(), Problem> {
+        if self.get_or_open_socket(mount)?.send(text) {
             Ok(())
         } else {
             Err(Problem::MalformedMessage)
         }
     }
 
-    /// Joins the agent's topics, which marks it online and delivers its events and messages.
-    pub(super) fn begin_as_agent(&self, agent: AgentId) {
-        for (mount, topic) in [
+    /// If the peer is an agent, joins the agent's topics. This marks the agent as online, and
+    /// starts the delivery of its events and messages.
+    pub fn join_agent_topics(&self) {
+        let Some(agent) = self.agent() else { return };
+
+        for (mount, name) in [
             (Mount::Agent, agent_topic(agent)),
             (Mount::Main, messages_topic(agent)),
         ] {
-            if let Err(problem) = self.join_topic(mount, topic, None, None, None) {
+            if let Err(problem) = self.join_topic(BridgedTopic { mount, name }, None, None, None) {
                 tracing::warn!(%agent, code = problem.code(), "an agent connected to the realtime endpoint `/v1`, but could not be marked as online");
             }
         }
     }
 
-    /// Joins a topic for the `channel` that the peer subscribes to, and replies asynchronously.
-    /// Without a channel, the join is the bridge's own.
-    pub(super) fn join_topic(
+    /// Joins a topic for the peer's subscription to `channel`, and replies to the peer later.
+    /// `channel` is `None` if the peer did not ask for the topic.
+    pub fn join_topic(
         &self,
-        mount: Mount,
-        topic: String,
+        topic: BridgedTopic,
         channel: Option<&SmolStr>,
-        position: Option<Position>,
-        request: Option<&str>,
+        position: Option<BridgedStreamPosition>,
+        request_id: Option<&str>,
     ) -> Result<(), Problem> {
-        let state = self.bridge_state().ok_or(Problem::ChannelNotAuthorized)?;
-        let topic = SmolStr::from(topic);
-        let after = position.and_then(|position| position.seq);
-        let request = request.map(Box::from);
-        let pending = channel.map(|_| Pending::Join {
+        let mount = topic.mount;
+        let topic = SmolStr::from(topic.name);
+        let after_seq = position.and_then(|position| position.last_seq);
+        let pending = channel.is_some().then(|| PendingBridgeRequest::Join {
             topic: topic.clone(),
-            request,
-            resumes: after.is_some(),
+            request_id: request_id.map(Box::from),
+            is_resuming: after_seq.is_some(),
         });
 
-        let reference = {
-            let mut state = state.lock();
-            let reference = state.next(pending);
-            let name = channel.cloned().unwrap_or_default();
-            let held = channel.map(|_| Vec::new());
-            let channel = Channel {
-                name,
-                join: reference,
+        let join_ref = {
+            let mut state = self.state.lock();
+            let join_ref = state.next_ref(pending);
+            let bridged = BridgedChannel {
+                name: channel.cloned().unwrap_or_default(),
+                join_ref,
                 mount,
-                online: None,
-                held,
+                online_agents: None,
+                buffer: channel.is_some().then(Vec::new),
+                last_buffered_seq: None,
                 position,
-                held_seq: None,
             };
-            state.channels.insert(topic.clone(), channel);
-            reference
+            state.channels.insert(topic.clone(), bridged);
+            join_ref
         };
 
-        let payload = after.map_or_else(Json::empty_object, |seq| {
-            Json::of(&json!({ "after_seq": seq }))
-        });
+        let payload = match after_seq {
+            Some(seq) => Json::of(&json!({ "after_seq": seq })),
+            None => Json::empty_object(),
+        };
 
-        // Outside the lock: the reply may arrive synchronously.
-        self.send_inner(
+        // The lock is released first, because the reply may arrive before `send` returns.
+        self.send(
             mount,
-            &bridge::message(reference, reference, &topic, phoenix::JOIN, &payload),
+            &bridge::message(join_ref, join_ref, &topic, phoenix::JOIN, &payload),
         )
     }
 
-    /// Stops the delivery of tasks' streams, and returns the last seq that each has sent.
-    pub(super) fn leave_streams(&self) -> Vec<(SubscriptionKey, u64)> {
-        let Some(mut state) = self.bridge_state().map(Mutex::lock) else {
-            return Vec::new();
-        };
-        let streams = state
+    /// Stops the delivery of task streams, and returns the last sequence number that was sent on
+    /// each.
+    pub fn leave_streams(&self) -> Vec<(SubscriptionKey, u64)> {
+        let mut state = self.state.lock();
+        state
             .channels
-            .extract_if(|_, channel| channel.position.is_some());
-        streams
-            .filter_map(|(_, channel)| Some((channel.position?.key, channel.position?.seq?)))
+            .extract_if(|_, channel| channel.position.is_some())
+            .filter_map(|(_, channel)| {
+                let position = channel.position?;
+                Some((position.resume_key, position.last_seq?))
+            })
             .collect()
     }
 
-    /// Leaves a bridged channel.
-    pub(super) fn leave_topic(&self, topic: &str) {
-        let Some(state) = self.bridge_state() else {
-            return;
-        };
-        let Some(channel) = state.lock().channels.remove(topic) else {
+    pub fn leave_topic(&self, topic: &str) {
+        let Some(channel) = self.state.lock().channels.remove(topic) else {
             return;
         };
 
-        let reference = state.lock().next(None);
+        let request_ref = self.state.lock().next_ref(None);
         let text = bridge::message(
-            channel.join,
-            reference,
+            channel.join_ref,
+            request_ref,
             topic,
             phoenix::LEAVE,
             &Json::empty_object(),
         );
 
-        // The channel is already removed, so the result does not matter.
-        let _left = self.send_inner(channel.mount, &text);
+        // The channel is already removed, so its frames are ignored even if this fails.
+        let _ = self.send(channel.mount, &text);
     }
 
-    /// Appends a chunk to the stream of one of the agent's tasks; replies asynchronously.
-    pub(super) fn emit_chunk(
+    /// Appends a chunk to the stream of one of the agent's tasks, and replies to the peer later.
+    pub fn emit_chunk(
         &self,
-        topic: &str,
+        stream_topic: &str,
         data: &Json,
-        key: Option<&str>,
-        request: Option<&str>,
+        idempotency_key: Option<&str>,
+        request_id: Option<&str>,
     ) -> Result<(), Problem> {
         let agent = self.agent().ok_or(Problem::ChannelNotAuthorized)?;
-        let chunk = bridge::chunk(topic, data, key)?;
+        let chunk = bridge::chunk(stream_topic, data, idempotency_key)?;
         self.push(
             Mount::Agent,
             &agent_topic(agent),
             event::TASK_STREAM_CHUNK,
             &chunk,
-            request,
+            request_id,
         )
     }
 
-    /// Sends a message to an agent that is not connected at `/v1`; replies asynchronously.
-    pub(super) fn write_to_agent(
+    /// Sends a message to the mailbox of an agent that has no realtime connection, and replies to
+    /// the peer later.
+    pub fn send_to_agent(
         &self,
         to: AgentId,
         data: &Json,
-        request: Option<&str>,
+        request_id: Option<&str>,
     ) -> Result<(), Problem> {
         let topic = messages_topic(self.agent().ok_or(Problem::PeerNotFound)?);
         self.push(
@@ -411,129 +359,252 @@ impl Peer {
             &topic,
             event::SEND_MESSAGE,
             &bridge::letter(to, data),
-            request,
+            request_id,
         )
     }
 
+    /// Sends an event on a joined topic.
     fn push(
         &self,
         mount: Mount,
         topic: &str,
         event: &str,
         payload: &Json,
-        request: Option<&str>,
+        request_id: Option<&str>,
     ) -> Result<(), Problem> {
-        let state = self.bridge_state().ok_or(Problem::ChannelNotAuthorized)?;
-        let (join, reference) = {
-            let mut state = state.lock();
-            let join = state
-                .channels
-                .get(topic)
-                .map(|channel| channel.join)
-                .ok_or(Problem::BackendError)?;
-
-            let reservation = (event != event::ACKNOWLEDGE).then(|| self.meter.reserve());
-            (
-                join,
-                state.next(Some(Pending::Other {
-                    request: request.map(Box::from),
-                    reservation,
-                })),
-            )
+        let mut state = self.state.lock();
+        let join_ref = state
+            .channels
+            .get(topic)
+            .ok_or(Problem::BackendError)?
+            .join_ref;
+        let pending = PendingBridgeRequest::Push {
+            request_id: request_id.map(Box::from),
+            reservation: (event != event::ACKNOWLEDGE).then(|| self.meter.reserve()),
         };
+        let request_ref = state.next_ref(Some(pending));
+        drop(state);
 
-        self.send_inner(
+        self.send(
             mount,
-            &bridge::message(join, reference, topic, event, payload),
+            &bridge::message(join_ref, request_ref, topic, event, payload),
         )
     }
 
-    fn handle_reply(&self, state: &mut State, pending: Pending, reply: &Reply) {
-        let answer = |request: Option<Box<str>>, recovered| {
-            if !reply.is_ok() {
-                let (code, message) = reply.refusal();
-                return self.write(&frame::refusal(code, message, request.as_deref()));
-            }
-            let standing = reply
-                .number("seq")
-                .map(|seq| ChannelPosition { seq, recovered });
-            self.acknowledge_standing(request.as_deref(), standing);
-        };
-
-        let (topic, request, resumes) = match pending {
-            Pending::Other {
-                request,
+    fn handle_reply(
+        &self,
+        peer: &Arc<dyn PeerHandle>,
+        state: &mut BridgeState,
+        pending: PendingBridgeRequest,
+        reply: &Reply,
+    ) {
+        match pending {
+            PendingBridgeRequest::Push {
+                request_id,
                 reservation,
             } => {
-                if let Some(reservation) = reservation.filter(|_| reply.is_ok()) {
+                if let Some(reservation) = reservation
+                    && reply.is_ok()
+                {
                     reservation.charge();
                 }
-                return answer(request, None);
+                forward_reply(peer.socket(), reply, request_id.as_deref(), None);
             }
-            Pending::Join {
+            PendingBridgeRequest::Join {
                 topic,
-                request,
-                resumes,
-            } => (topic, request, resumes),
-        };
+                request_id,
+                is_resuming,
+            } => {
+                let is_truncated = reply
+                    .response
+                    .get("truncated")
+                    .and_then(serde_json::Value::as_bool);
+                let recovered = match is_truncated {
+                    Some(is_truncated) if is_resuming => Some(!is_truncated),
+                    _ => None,
+                };
+                forward_reply(peer.socket(), reply, request_id.as_deref(), recovered);
 
-        let was_cut = reply
-            .response
-            .get("truncated")
-            .and_then(serde_json::Value::as_bool);
-        answer(request, was_cut.filter(|_| resumes).map(|was_cut| !was_cut));
-        if !reply.is_ok() {
-            state.channels.remove(&topic);
-            return;
+                if reply.is_ok() {
+                    // As on any channel, the member list is sent once the reply has been read.
+                    self.after_peer_has_read(peer, move |bridge, socket| {
+                        bridge.flush_buffer(socket, &topic)
+                    });
+                } else {
+                    state.channels.remove(&topic);
+                }
+            }
         }
-        let Some(peer) = self.myself.upgrade() else {
+    }
+
+    /// Calls `callback` from a new task, once the peer has read all frames written so far.
+    fn after_peer_has_read(
+        &self,
+        peer: &Arc<dyn PeerHandle>,
+        callback: impl FnOnce(&Self, &PeerSocket) + Send + 'static,
+    ) {
+        let Some(bridge) = self.myself.upgrade() else {
             return;
         };
 
+        let peer = peer.clone();
         span::spawn(async move {
-            // As on any channel, the member list follows once the reply has been read.
-            peer.until_read().await;
-            peer.release(&topic);
+            peer.socket().wait_until_read().await;
+            callback(&bridge, peer.socket());
         });
     }
 
-    fn release(&self, topic: &str) {
-        let Some(state) = self.bridge_state() else {
-            return;
-        };
-
-        // Under the lock, so that nothing overtakes the buffered frames.
-        let mut state = state.lock();
+    /// Sends a new subscription's buffered frames, and ends the buffering.
+    fn flush_buffer(&self, socket: &PeerSocket, topic: &str) {
+        // Frames are written under the lock, so that nothing overtakes the buffered frames.
+        let mut state = self.state.lock();
         let Some(channel) = state.channels.get_mut(topic) else {
             return;
         };
 
+        // Clients expect a member list on every channel. For a task's stream, it is empty.
         if channel.mount != Mount::Main {
-            let nobody = Room::default().snapshot(&channel.name, "").concat();
-            self.broadcast(&encoder::text(&nobody));
+            let empty_list = Room::default().snapshot(&channel.name, "").concat();
+            socket.broadcast(&encoder::text(&empty_list));
         }
         if let Some(position) = &mut channel.position {
-            position.seq = position.seq.max(channel.held_seq);
+            position.last_seq = position.last_seq.max(channel.last_buffered_seq);
         }
 
-        channel
-            .held
-            .take()
-            .into_iter()
-            .flatten()
-            .for_each(|frame| self.broadcast(&frame));
+        for frame in channel.buffer.take().unwrap_or_default() {
+            socket.broadcast(&frame);
+        }
     }
 
-    /// Acknowledges a message once the peer has read it.
-    fn acknowledge_message(&self, topic: SmolStr, id: String) {
-        let Some(peer) = self.myself.upgrade() else {
+    /// Acknowledges a mailbox message once the peer has read it.
+    fn acknowledge_message(&self, peer: &Arc<dyn PeerHandle>, topic: SmolStr, message_id: String) {
+        self.after_peer_has_read(peer, move |bridge, _| {
+            let payload = Json::of(&json!({ "message_id": message_id }));
+            // If this fails, the message is delivered again.
+            let _ = bridge.push(Mount::Main, &topic, event::ACKNOWLEDGE, &payload, None);
+        });
+    }
+}
+
+/// Passes a Phoenix reply on to the peer, as an `ack` or an `error` frame.
+fn forward_reply(
+    socket: &PeerSocket,
+    reply: &Reply,
+    request_id: Option<&str>,
+    recovered: Option<bool>,
+) {
+    if !reply.is_ok() {
+        let (code, message) = reply.refusal();
+        return socket.write(&frame::refusal(code, message, request_id));
+    }
+
+    let position = reply
+        .number("seq")
+        .map(|seq| ChannelPosition { seq, recovered });
+    socket.acknowledge_at(request_id, position);
+}
+
+impl Listener for Bridge {
+    fn has_room(&self) -> bool {
+        self.peer.upgrade().is_none_or(|peer| {
+            peer.socket().sink.backlog() + self.state.lock().buffered_bytes() <= BACKLOG_BYTES_MAX
+        })
+    }
+
+    /// Translates a frame from a Phoenix socket. This runs under that socket's lock, so it must not
+    /// send to the socket.
+    fn hear(&self, message: &ServerMessage<'_>) {
+        let Some(peer) = self.peer.upgrade() else {
             return;
         };
-        span::spawn(async move {
-            peer.until_read().await;
-            let payload = Json::of(&json!({ "message_id": id }));
-            // An unacknowledged message is redelivered.
-            let _later = peer.push(Mount::Main, &topic, event::ACKNOWLEDGE, &payload, None);
-        });
+        let socket = peer.socket();
+        let mut state = self.state.lock();
+
+        if message.event == phoenix::REPLY {
+            if let Some(request_ref) = message.reference
+                && let Some(pending) = state.pending_requests.remove(&request_ref)
+                && let Ok(reply) = serde_json::from_str(message.payload.get())
+            {
+                self.handle_reply(&peer, &mut state, pending, &reply);
+            }
+            return;
+        }
+
+        let Some(channel) = state.channels.get_mut(&*message.topic) else {
+            return;
+        };
+        let is_from_earlier_join = message
+            .join
+            .is_some_and(|join_ref| join_ref != channel.join_ref);
+        if is_from_earlier_join {
+            return;
+        }
+
+        let peer_id = &socket.grant.peer;
+        let frames = match &*message.event {
+            phoenix::CLOSE => {
+                state.channels.remove(&*message.topic);
+                return;
+            }
+            // The client reconnects, and subscribes again from its last sequence number.
+            phoenix::ERROR => {
+                return socket.close(
+                    CloseCode::Disconnected,
+                    "a server error interrupted one of this connection's channels. Reconnect",
+                );
+            }
+            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
+            phoenix::PRESENCE_STATE => {
+                let online_agents = channel.online_agents.get_or_insert_default();
+                vec![online_agents.begin(&channel.name, peer_id, message.payload)]
+            }
+            phoenix::PRESENCE_DIFF => {
+                let online_agents = channel.online_agents.get_or_insert_default();
+                online_agents.change(&channel.name, peer_id, message.payload)
+            }
+            event::NEW_MESSAGE if message.is_only_a_hint() => return,
+            event::NEW_MESSAGE if message.topic.starts_with("messages:") => {
+                let Some((message_id, frame)) = bridge::direct(message.payload) else {
+                    return;
+                };
+                self.acknowledge_message(&peer, message.topic.as_ref().into(), message_id);
+                vec![frame]
+            }
+            event => {
+                channel.record_seq(message.payload);
+                let name = Some(channel.name.as_str()).filter(|name| !name.is_empty());
+                vec![bridge::told(name, event, message.payload)]
+            }
+        };
+
+        for frame in frames {
+            let frame = encoder::text(&frame);
+            match &mut channel.buffer {
+                Some(buffer) => buffer.push(frame),
+                None => socket.broadcast(&frame),
+            }
+        }
+    }
+
+    fn when_read(&self, callback: WhenRead) {
+        if let Some(peer) = self.peer.upgrade() {
+            let socket = peer.socket();
+            socket.liveness.when_read(&socket.sink, callback);
+        }
+    }
+
+    /// A Phoenix socket ends when its credential is revoked or the peer is too slow. The close code
+    /// makes the client reconnect and authenticate again. A node that is shutting down closes the
+    /// peer's connection separately.
+    fn ended(&self) {
+        if let Some(peer) = self.peer.upgrade()
+            && peer.socket().is_open()
+            && !self.core.is_draining()
+        {
+            peer.socket().close(
+                CloseCode::Disconnected,
+                "the connection to the node has ended. Reconnect",
+            );
+        }
     }
 }

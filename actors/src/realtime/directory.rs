@@ -1,4 +1,5 @@
-//! Finds the connections of a peer, and reaches them on all nodes.
+//! Finds the connections of a peer (a realtime client, identified by its app and peer id), and
+//! sends frames to them on all nodes.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -13,14 +14,13 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::node_requests::{NodeRequest, Nodes};
-use super::peer::Peer;
-use crate::connections::handler::SocketHandler;
+use super::socket::{PeerHandle, PeerSocket};
 use crate::context::Context;
 use crate::pubsub::{Listener, Subscription};
 
-/// Event for a direct message to a peer.
+/// The event that carries a direct message to a peer on another node.
 const DIRECT: &str = "direct";
-/// Event carrying a complete frame for a peer.
+/// The event that carries an encoded frame about a question to a peer on another node.
 const FRAME: &str = "frame";
 const PEER_PREFIX: &str = "v1-peer:";
 
@@ -28,23 +28,25 @@ fn peer_topic(app: AppId, peer: &str) -> SmolStr {
     smol_str::format_smolstr!("{PEER_PREFIX}{app}/{peer}")
 }
 
-/// The inverse of [`peer_topic`], by which another node names a peer.
+/// Parses the result of [`peer_topic`] back into the app and the peer id. Other nodes use the topic
+/// to identify a peer in their requests.
 pub(super) fn peer_of_topic(topic: &str) -> Option<(AppId, &str)> {
     let (app, peer) = topic.strip_prefix(PEER_PREFIX)?.split_once('/')?;
     Some((app.parse().ok()?, peer))
 }
 
-/// Connections by the hash of their app and peer, and their id. The names themselves, as a key,
-/// would weigh a tenth of an idle connection.
+/// The realtime connections of this node.
 pub struct Directory {
     context: Arc<Context>,
     nodes: Arc<Nodes>,
     hasher: RandomState,
+    /// The key is the hash of the app and peer id, followed by the connection id. Using the peer id
+    /// itself as the key would add a tenth to the memory of an idle connection.
     entries: Mutex<BTreeMap<(u64, u64), Entry>>,
 }
 
 struct Entry {
-    peer: Arc<Peer>,
+    peer: Arc<dyn PeerHandle>,
     /// The subscription to the peer's topic, through which other nodes reach it.
     subscription: Option<Box<Subscription>>,
 }
@@ -59,56 +61,68 @@ impl Directory {
         }
     }
 
-    fn key(&self, peer: &Peer) -> (u64, u64) {
-        (
-            self.hasher.hash_one((peer.app(), peer.grant.peer.as_str())),
-            peer.id,
-        )
+    fn key(&self, socket: &PeerSocket) -> (u64, u64) {
+        let peer_hash = self
+            .hasher
+            .hash_one((socket.app(), socket.grant.peer.as_str()));
+        (peer_hash, socket.id)
     }
 
-    pub(super) fn add(&self, peer: &Arc<Peer>) {
-        let key = self.key(peer);
-        self.entries.lock().insert(
-            key,
-            Entry {
-                peer: peer.clone(),
-                subscription: None,
-            },
-        );
+    pub(super) fn add(&self, peer: Arc<dyn PeerHandle>) {
+        let key = self.key(peer.socket());
+        let entry = Entry {
+            peer,
+            subscription: None,
+        };
+        self.entries.lock().insert(key, entry);
     }
 
-    /// Lets other nodes reach a connection until it is removed.
-    pub(super) async fn listen(&self, peer: &Peer) {
-        let listener = Arc::new(PeerListener(peer.myself.clone()));
-        let topic = peer_topic(peer.app(), &peer.grant.peer);
-        let subscription = self.context.pubsub.listen(topic, peer.id, listener).await;
-        let key = self.key(peer);
+    /// Subscribes to the peer's topic, so that other nodes can reach the connection until it is
+    /// removed.
+    pub(super) async fn listen(&self, peer: Arc<dyn PeerHandle>) {
+        let socket = peer.socket();
+        let listener = Arc::new(PeerListener(Arc::downgrade(&peer)));
+        let topic = peer_topic(socket.app(), &socket.grant.peer);
+        let subscription = self.context.pubsub.listen(topic, socket.id, listener).await;
+
+        let key = self.key(socket);
         if let Some(entry) = self.entries.lock().get_mut(&key) {
             entry.subscription = Some(Box::new(subscription));
         }
     }
 
-    pub(super) fn remove(&self, peer: &Peer) {
-        let key = self.key(peer);
+    /// Returns a handle to the connection, unless it has been removed.
+    pub(super) fn get(&self, socket: &PeerSocket) -> Option<Arc<dyn PeerHandle>> {
+        let key = self.key(socket);
+        self.entries
+            .lock()
+            .get(&key)
+            .map(|entry| entry.peer.clone())
+    }
+
+    pub(super) fn remove(&self, socket: &PeerSocket) {
+        let key = self.key(socket);
         let entry = self.entries.lock().remove(&key);
-        // Outside the lock, because it unsubscribes.
+        // Dropping the entry unsubscribes from the topic, which must happen outside the lock.
         drop(entry);
     }
 
-    /// The open connections of a peer.
-    fn find(&self, app: AppId, name: &str) -> Vec<Arc<Peer>> {
-        let hash = self.hasher.hash_one((app, name));
+    /// Returns the open connections of a peer on this node.
+    fn find(&self, app: AppId, peer_id: &str) -> Vec<Arc<dyn PeerHandle>> {
+        let hash = self.hasher.hash_one((app, peer_id));
         let entries = self.entries.lock();
-        let peers = entries
+        entries
             .range((hash, 0)..=(hash, u64::MAX))
-            .map(|(_, entry)| &entry.peer);
-        peers
-            .filter(|peer| peer.app() == app && peer.grant.peer == name && peer.is_there())
+            .map(|(_, entry)| &entry.peer)
+            .filter(|peer| {
+                let socket = peer.socket();
+                socket.app() == app && socket.grant.peer == peer_id && socket.is_open()
+            })
             .cloned()
             .collect()
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Peer>> {
+    pub(super) fn all(&self) -> Vec<Arc<dyn PeerHandle>> {
         self.entries
             .lock()
             .values()
@@ -118,29 +132,32 @@ impl Directory {
 
     /// Sends a direct message to every connection of a peer. Returns whether the peer is connected.
     pub(super) fn send(&self, app: AppId, to: &str, encoded: &Json) -> bool {
-        let here = self.find(app, to);
+        let local_connections = self.find(app, to);
         let Some(message) = Message::read(encoded) else {
             return false;
         };
 
-        if !here.is_empty() {
+        if !local_connections.is_empty() {
             let frame = direct_frame(&message, encoded.as_bytes().len());
-            here.iter().for_each(|peer| peer.write_direct(&frame));
+            for peer in &local_connections {
+                peer.socket().write_direct(&frame);
+            }
         }
 
-        self.context
-            .pubsub
-            .publish_elsewhere(&peer_topic(app, to), DIRECT, encoded)
-            > 0
-            || !here.is_empty()
+        let remote_nodes =
+            self.context
+                .pubsub
+                .publish_elsewhere(&peer_topic(app, to), DIRECT, encoded);
+        remote_nodes > 0 || !local_connections.is_empty()
     }
 
-    /// Writes a frame about an intervention to every connection of a peer.
+    /// Sends a frame about a question to every connection of a peer, on all nodes.
     pub(super) fn notify(&self, app: AppId, peer: &str, frame: &Json) {
         let text = encoder::text(frame.as_bytes());
-        self.find(app, peer)
-            .iter()
-            .for_each(|peer| peer.write_question(&text));
+        for connection in self.find(app, peer) {
+            connection.socket().write_question(&text);
+        }
+
         self.context
             .pubsub
             .publish_elsewhere(&peer_topic(app, peer), FRAME, frame);
@@ -148,18 +165,19 @@ impl Directory {
 
     /// Closes a peer's connections on all nodes and returns their number.
     pub async fn disconnect(&self, app: AppId, peer: &str) -> usize {
-        self.disconnect_here(app, peer)
-            + self
-                .nodes
-                .request(NodeRequest::Remove(peer_topic(app, peer)))
-                .await
+        let closed_locally = self.disconnect_here(app, peer);
+        let request = NodeRequest::Remove(peer_topic(app, peer));
+        closed_locally + self.nodes.request(request).await
     }
 
     pub(super) fn disconnect_here(&self, app: AppId, peer: &str) -> usize {
-        let here = self.find(app, peer);
-        here.iter()
-            .for_each(|peer| peer.close(CloseCode::Removed, "disconnected by the app"));
-        here.len()
+        let local_connections = self.find(app, peer);
+        for connection in &local_connections {
+            connection
+                .socket()
+                .close(CloseCode::Removed, "disconnected by the app");
+        }
+        local_connections.len()
     }
 }
 
@@ -169,18 +187,20 @@ fn direct_frame(message: &Message<'_>, capacity: usize) -> Bytes {
     encoder::text(&frame)
 }
 
-/// Receives what other nodes send to a peer.
-struct PeerListener(Weak<Peer>);
+/// Receives the direct messages and frames that other nodes send to a peer.
+struct PeerListener(Weak<dyn PeerHandle>);
 
 impl Listener for PeerListener {
     fn hear(&self, event: &str, payload: &Json) {
         let Some(peer) = self.0.upgrade() else { return };
         if event == FRAME {
-            peer.write_question(&encoder::text(payload.as_bytes()));
+            peer.socket()
+                .write_question(&encoder::text(payload.as_bytes()));
         } else if event == DIRECT
             && let Some(message) = Message::read(payload)
         {
-            peer.write_direct(&direct_frame(&message, payload.as_bytes().len()));
+            peer.socket()
+                .write_direct(&direct_frame(&message, payload.as_bytes().len()));
         }
     }
 }

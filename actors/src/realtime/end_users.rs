@@ -1,5 +1,5 @@
-//! Looks up what an end user's token depends on: its app, that app's agent, and the key that issued
-//! it.
+//! Checks that an end user's token is still valid. The token depends on its app, on the agent that
+//! serves the app's end users, and on the key that issued the token.
 
 use std::sync::Arc;
 
@@ -15,11 +15,12 @@ use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::cache::Cache;
 
-/// Cache lifetime. A revocation or a change of the app is seen at once.
+/// How long a lookup is cached. A revocation or a change of the app invalidates the cache
+/// immediately.
 const RECENT_MS: u64 = 1_000;
 const REMEMBERED_MAX: usize = 4_096;
 
-/// An app that admits end users.
+/// An app that accepts end users.
 #[derive(Clone)]
 pub struct EndUserApp {
     pub owner: UserId,
@@ -28,10 +29,12 @@ pub struct EndUserApp {
     pub signing_key: Option<KeyKind>,
 }
 
-/// When something was read, and how many credentials and agents had been ended by then.
+/// Records when a cache entry was read from the store.
 #[derive(Clone, Copy)]
 struct ReadAt {
     ms: u64,
+    /// The number of credentials and agents that had been revoked by then. Any later revocation
+    /// invalidates the entry.
     ends: u64,
 }
 
@@ -58,24 +61,26 @@ impl EndUsers {
         }
     }
 
+    /// Returns the cached value if it is fresh, and otherwise awaits `load`. A missing record is
+    /// cached as `None`.
     async fn cached<K: Eq + std::hash::Hash, V: Clone>(
         &self,
         cache: &Cache<K, (ReadAt, Option<V>)>,
         key: K,
-        read: impl Future<Output = StoreResult<V>>,
+        load: impl Future<Output = StoreResult<V>>,
     ) -> StoreResult<Option<V>> {
         let now = ReadAt {
             ms: self.context.environment.monotonic_ms(),
             ends: self.connections.ends(),
         };
-        if let Some((_, value)) = cache
-            .get(&key)
-            .filter(|(at, _)| at.ends == now.ends && now.ms < at.ms + RECENT_MS)
+        if let Some((read_at, value)) = cache.get(&key)
+            && read_at.ends == now.ends
+            && now.ms < read_at.ms + RECENT_MS
         {
             return Ok(value);
         }
 
-        let value = match read.await {
+        let value = match load.await {
             Err(StoreError::NotFound) => None,
             found => Some(found?),
         };
@@ -83,10 +88,11 @@ impl EndUsers {
         Ok(value)
     }
 
-    /// `None` if the app admits no end users, its owner is suspended, or its agent is stopped.
+    /// Returns the app, or `None` if it accepts no end users, its owner is suspended, or its agent
+    /// is stopped.
     pub async fn app(&self, id: AppId) -> StoreResult<Option<EndUserApp>> {
         let store = &self.context.store;
-        let read = async {
+        let load = async {
             let app = store.app(None, id).await?;
             let settings = Arc::new(app.end_users.ok_or(StoreError::NotFound)?);
             let agent = Arc::new(store.agent(settings.agent_id).await?);
@@ -104,10 +110,11 @@ impl EndUsers {
                 signing_key: app.signing_key,
             })
         };
-        self.cached(&self.apps, id, read).await
+        self.cached(&self.apps, id, load).await
     }
 
-    /// The app of an identity that has neither expired nor lost its issuer.
+    /// Returns the identity's app, or `None` if the identity has expired or its issuer is no longer
+    /// valid.
     pub async fn check(&self, identity: &Identity) -> StoreResult<Option<EndUserApp>> {
         let now = self.context.environment.now();
         if identity.expires_at <= now {
@@ -117,7 +124,7 @@ impl EndUsers {
             return Ok(None);
         };
 
-        let is_live = match &identity.issuer {
+        let is_issuer_valid = match &identity.issuer {
             Issuer::AppKey(id) => self.keys.find(*id).await?.is_some(),
             Issuer::AgentKey(id) => {
                 let key = self
@@ -131,7 +138,7 @@ impl EndUsers {
                 .as_ref()
                 .is_some_and(|provider| provider.issuer == *issuer),
         };
-        Ok(is_live.then_some(app))
+        Ok(is_issuer_valid.then_some(app))
     }
 
     pub(super) fn forget_app(&self, id: AppId) {

@@ -1,4 +1,4 @@
-//! Closes connections whose tokens expire.
+//! Closes realtime connections shortly before their tokens expire.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -8,68 +8,88 @@ use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::peer::Peer;
+use super::socket::PeerSocket;
 use crate::ports::environment::Environment;
 
 /// How long before its token expires a connection is closed. Clients rely on this margin.
 const EARLY_MS: i64 = 250;
-/// Longest sleep before the next expiry, because the wall clock may be set meanwhile.
+/// The longest sleep while waiting for an expiry. It is short because the wall clock can be changed
+/// during the sleep.
 const SLEEP_MAX_MS: i64 = 1_000;
 
-#[derive(Default)]
-pub struct Expiries {
-    /// Connections by when they are to be closed (Unix ms) and their id.
-    due: Mutex<BTreeMap<(i64, u64), Weak<Peer>>>,
+/// A connection that can be closed when its token expires.
+pub trait ExpiringConnection {
+    fn expire(&self);
+}
+
+/// The connections whose tokens expire, in the order of their deadlines.
+pub struct Expiries<C> {
+    /// The key is the time to close the connection (Unix ms), followed by the connection id.
+    due: Mutex<BTreeMap<(i64, u64), Weak<C>>>,
     has_new_first: Notify,
 }
 
-fn key(peer: &Peer) -> Option<(i64, u64)> {
-    Some((peer.grant.expires_at()? * 1_000 - EARLY_MS, peer.id))
+/// Returns `None` if the connection's credential never expires.
+fn key(socket: &PeerSocket) -> Option<(i64, u64)> {
+    let close_at_ms = socket.grant.expires_at()? * 1_000 - EARLY_MS;
+    Some((close_at_ms, socket.id))
 }
 
-impl Expiries {
-    pub(super) fn add(&self, peer: &Arc<Peer>) {
-        let Some(key) = key(peer) else { return };
-        let mut due = self.due.lock();
-        if due.first_key_value().is_none_or(|(first, _)| key < *first) {
-            self.has_new_first.notify_one();
+impl<C: ExpiringConnection> Expiries<C> {
+    pub(super) fn new() -> Self {
+        Self {
+            due: Mutex::default(),
+            has_new_first: Notify::new(),
         }
-        due.insert(key, Arc::downgrade(peer));
     }
 
-    pub(super) fn remove(&self, peer: &Peer) {
-        if let Some(key) = key(peer) {
+    pub(super) fn add(&self, socket: &PeerSocket, connection: &Arc<C>) {
+        let Some(key) = key(socket) else { return };
+        let mut deadlines = self.due.lock();
+        if deadlines
+            .first_key_value()
+            .is_none_or(|(first, _)| key < *first)
+        {
+            self.has_new_first.notify_one();
+        }
+        deadlines.insert(key, Arc::downgrade(connection));
+    }
+
+    pub(super) fn remove(&self, socket: &PeerSocket) {
+        if let Some(key) = key(socket) {
             self.due.lock().remove(&key);
         }
     }
 
-    /// Returns when [`Self::end_expired`] may have work.
+    /// Waits until the earliest deadline may have passed, or until an earlier deadline is added.
     pub async fn wait(&self, environment: &Environment) {
-        let first = self
+        let earliest_ms = self
             .due
             .lock()
             .first_key_value()
             .map(|((at_ms, _), _)| *at_ms);
-        let sooner = self.has_new_first.notified();
-        let Some(at_ms) = first else {
-            return sooner.await;
+        let deadline_added = self.has_new_first.notified();
+        let Some(at_ms) = earliest_ms else {
+            return deadline_added.await;
         };
 
         let sleep_ms = (at_ms - environment.now().unix_ms()).clamp(0, SLEEP_MAX_MS);
-        let _due =
-            tokio::time::timeout(Duration::from_millis(sleep_ms.unsigned_abs()), sooner).await;
+        let _ = tokio::time::timeout(
+            Duration::from_millis(sleep_ms.unsigned_abs()),
+            deadline_added,
+        )
+        .await;
     }
 
     /// Closes connections whose tokens are about to expire.
     pub fn end_expired(&self, now: Timestamp) {
         let expired = {
-            let mut due = self.due.lock();
-            let later = due.split_off(&(now.unix_ms() + 1, 0));
-            std::mem::replace(&mut *due, later)
+            let mut deadlines = self.due.lock();
+            let later = deadlines.split_off(&(now.unix_ms() + 1, 0));
+            std::mem::replace(&mut *deadlines, later)
         };
-        expired
-            .into_values()
-            .filter_map(|peer| peer.upgrade())
-            .for_each(|peer| peer.expire());
+        for connection in expired.into_values().filter_map(|weak| weak.upgrade()) {
+            connection.expire();
+        }
     }
 }

@@ -1,8 +1,8 @@
-//! Groups: subscribers that share a channel's messages. Each message goes to one member of each
-//! group, at most once.
+//! Delivers a channel's messages to groups. A group is a set of subscribers that divide the
+//! messages among themselves: each message goes to one member of each group, at most once.
 //!
-//! Members are tracked in presence on a topic of their channel, so every node knows them all. The
-//! publisher picks one round-robin; if that member has left, its node picks another.
+//! Members are tracked in presence, so every node knows all members. The publishing node picks a
+//! member round-robin. If that member has left in the meantime, the member's node picks another.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::node_requests::{ROUTED, node_topic};
-use super::room::shown;
+use super::room::presence_meta;
 use super::rooms::Rooms;
 use crate::context::Context;
 use crate::presence::{Presence, Tracked};
 use crate::runtime::cache::Cache;
 
-/// Maximum times a message is rerouted because its member has left.
+/// How many times a message may be rerouted because the chosen member has left.
 const TRIES_MAX: u8 = 3;
-/// Maximum round-robin counters.
+/// The number of groups for which a round-robin counter is cached.
 const ROUND_ROBINS_MAX: usize = 65_536;
 
-/// A member of a group, as all nodes know it.
+/// A member of a group. All of its fields are encoded in its presence key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct GroupMember {
     /// Member id, unique within the channel.
@@ -39,30 +39,31 @@ impl GroupMember {
     fn key(&self) -> SmolStr {
         let Self {
             id,
-            by,
+            by: connection_id,
             node,
             group,
         } = self;
-        smol_str::format_smolstr!("{id:016x}{by:016x}{node}/{group}")
+        smol_str::format_smolstr!("{id:016x}{connection_id:016x}{node}/{group}")
     }
 
     fn read(key: &str) -> Option<Self> {
-        let number = |at: usize| u64::from_str_radix(key.get(at..at + 16)?, 16).ok();
+        let parse_hex = |offset: usize| u64::from_str_radix(key.get(offset..offset + 16)?, 16).ok();
         let (node, group) = key.get(32..)?.split_once('/')?;
         Some(Self {
-            id: number(0)?,
-            by: number(16)?,
+            id: parse_hex(0)?,
+            by: parse_hex(16)?,
             node: node.into(),
             group: group.into(),
         })
     }
 }
 
-/// A message on its way to a member.
+/// A message that is being sent to one member of a group, possibly on another node.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Routed {
     topic: SmolStr,
     group: SmolStr,
+    /// The id of the chosen member.
     to: u64,
     tries: u8,
     message: Json,
@@ -91,29 +92,30 @@ impl Groups {
         }
     }
 
-    /// Tracks connection `by` in presence as the group member `id`.
-    pub fn join(&self, topic: &str, group: &str, id: u64, by: u64) -> Tracked {
+    /// Adds a member to a group. The member leaves when the returned value is dropped.
+    pub fn join(&self, topic: &str, group: &str, member_id: u64, connection_id: u64) -> Tracked {
         let node = self.context.cluster.me().name.clone();
         let member = GroupMember {
-            id,
-            by,
+            id: member_id,
+            by: connection_id,
             node,
             group: group.into(),
         };
         self.presence.track(
             groups_topic(topic),
             member.key(),
-            shown(Json::empty_object()),
+            presence_meta(Json::empty_object()),
         )
     }
 
-    /// The members of a channel's groups, except the connection that published `message`.
+    /// Returns the members of all of a channel's groups, except the connection that published
+    /// `message`.
     fn recipients(&self, topic: &str, message: &Json) -> impl Iterator<Item = GroupMember> + use<> {
-        let by = Message::read(message).map_or(0, |message| message.by);
+        let publisher_id = Message::read(message).map_or(0, |message| message.by);
         let entries = self.presence.entries(&groups_topic(topic)).into_iter();
         entries
             .filter_map(|(key, _)| GroupMember::read(&key))
-            .filter(move |member| member.by != by)
+            .filter(move |member| member.by != publisher_id)
     }
 
     /// Delivers a message to one member of each group.
@@ -137,27 +139,28 @@ impl Groups {
 
     /// Delivers a message to one of `members`, round-robin.
     fn route(&self, mut routed: Routed, members: &[GroupMember]) {
-        let next = self.round_robins.upsert(
+        let counter = self.round_robins.upsert(
             smol_str::format_smolstr!("{}/{}", routed.topic, routed.group),
-            |next| {
-                *next = next.wrapping_add(1);
-                *next
+            |counter| {
+                *counter = counter.wrapping_add(1);
+                *counter
             },
         );
 
-        for at in 0..members.len() {
-            let member = &members[next.wrapping_add(at) % members.len()];
+        for offset in 0..members.len() {
+            let member = &members[counter.wrapping_add(offset) % members.len()];
             routed.to = member.id;
-            let is_taken = if member.node == self.context.cluster.me().name {
+            let is_accepted = if member.node == self.context.cluster.me().name {
                 self.deliver_here(&routed)
             } else {
                 let topic = node_topic(&member.node);
-                self.context
-                    .pubsub
-                    .publish_elsewhere(&topic, ROUTED, &Json::of(&routed))
-                    > 0
+                let receiving_nodes =
+                    self.context
+                        .pubsub
+                        .publish_elsewhere(&topic, ROUTED, &Json::of(&routed));
+                receiving_nodes > 0
             };
-            if is_taken {
+            if is_accepted {
                 return;
             }
         }
@@ -171,7 +174,8 @@ impl Groups {
             .is_some_and(|room| room.offer(routed.to, &routed.message))
     }
 
-    /// Delivers a message routed here by another node, or reroutes it if the member cannot take it.
+    /// Delivers a message that another node has routed here. If the member cannot accept the
+    /// message, it is rerouted to another member of the group.
     pub fn handle_routed(&self, routed: Routed) {
         if self.deliver_here(&routed) {
             return;

@@ -1,21 +1,18 @@
-//! Stores the messages of channels with history. Pending messages of all channels share one
-//! transaction, and each is published and acknowledged once it is durable.
+//! Stores the messages of channels that have history enabled. The pending messages of all
+//! channels share one transaction. A message is delivered and acknowledged only after it has been
+//! committed.
 
 use std::sync::Arc;
 
 use muster_protocol::base::ids::AppId;
-use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::{Message, with_kept};
-use muster_protocol::realtime::log::{ChannelId, Publication, Stored, channel_id};
-use muster_protocol::realtime::namespace::{Retention, Start};
+use muster_protocol::realtime::frame::with_kept;
+use muster_protocol::realtime::log::{Publication, Stored};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::position;
 use smol_str::SmolStr;
 
-use super::publishing::Fanout;
-use super::replay::replay_start;
+use super::fanout::Fanout;
 use crate::context::Context;
-use crate::ports::store::{ChannelSpan, StoreResult};
 use crate::queues::Queues;
 use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
 use crate::runtime::reply::{Reply, Unanswered};
@@ -26,13 +23,10 @@ const BOUNDS: Bounds = Bounds {
     bytes_max: 1024 * 1024,
     ..Bounds::NONE
 };
-/// Bytes of messages that may wait for the store; one app gets half.
+/// How many bytes of messages may wait for the store. One app may use at most half of them.
 const WAITING_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Channels with history per app.
+/// How many channels with history one app may have.
 const CHANNELS_MAX: usize = 100_000;
-/// Messages and bytes per store read.
-const PAGE_MESSAGES_MAX: usize = 1_000;
-const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 impl From<Unanswered> for Problem {
     fn from(_: Unanswered) -> Self {
@@ -40,11 +34,13 @@ impl From<Unanswered> for Problem {
     }
 }
 
+/// A message that is waiting to be stored.
 struct Item {
     publication: Publication,
     channel: SmolStr,
     has_groups: bool,
     answer: Reply<Stored, Problem>,
+    /// Counts the message against the limit on pending bytes until the write has finished.
     _share: Share<AppId>,
 }
 
@@ -70,16 +66,17 @@ impl HistoryWriter {
     /// Stores a message in a channel's history, then publishes it.
     ///
     /// # Errors
-    /// The write queue is full; `answer` is not called.
+    /// Fails if too many bytes are already waiting for the store. `on_stored` is not called in that
+    /// case.
     pub fn store(
         &self,
         publication: Publication,
         channel: SmolStr,
         has_groups: bool,
-        answer: impl FnOnce(Result<Stored, Problem>) + Send + 'static,
+        on_stored: impl FnOnce(Result<Stored, Problem>) + Send + 'static,
     ) -> Result<(), Problem> {
         let bytes = publication.said.as_bytes().len();
-        let share = self
+        let permit = self
             .waiting_bytes
             .try_take(publication.app, bytes)
             .ok_or(Problem::BackendError)?;
@@ -92,10 +89,11 @@ impl HistoryWriter {
             publication,
             channel,
             has_groups,
-            answer: Reply::new(answer),
-            _share: share,
+            answer: Reply::new(on_stored),
+            _share: permit,
         };
-        let _unbounded = self.queue.try_submit(weight, item);
+        // The byte permit is the only bound on this queue, so submitting cannot fail.
+        let _ = self.queue.try_submit(weight, item);
         Ok(())
     }
 }
@@ -113,104 +111,47 @@ impl Commit for Committer {
     async fn commit(&self, items: Vec<Item>) {
         let publications = items.iter().map(|item| item.publication.clone()).collect();
         match self.context.store.publish(publications, CHANNELS_MAX).await {
-            Ok(stored) => items
-                .into_iter()
-                .zip(stored)
-                .for_each(|(item, stored)| self.finish(item, stored)),
+            Ok(results) => {
+                for (item, stored) in items.into_iter().zip(results) {
+                    self.finish(item, stored);
+                }
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot store channel messages");
-                items
-                    .into_iter()
-                    .for_each(|item| item.answer.send(Err(Problem::BackendError)));
+                for item in items {
+                    item.answer.send(Err(Problem::BackendError));
+                }
             }
         }
     }
 }
 
 impl Committer {
+    /// Delivers a newly stored message and replies to its publisher. `stored` is `None` if the app
+    /// has too many channels with history.
     fn finish(&self, item: Item, stored: Option<Stored>) {
         let Item {
             publication,
             channel,
             has_groups,
-            answer,
+            answer: reply,
             ..
         } = item;
 
-        if let Some(Stored::New(kept)) = stored {
-            let message = |channel: Option<&str>| with_kept(&publication.said, &kept, channel);
+        if let Some(Stored::New(stamp)) = stored {
+            let encode = |channel: Option<&str>| with_kept(&publication.said, &stamp, channel);
             self.fanout
-                .send(publication.app, &channel, has_groups, message(None), || {
-                    message(Some(&channel))
+                .send(publication.app, &channel, has_groups, encode(None), || {
+                    encode(Some(&channel))
                 });
-            publication.copies.iter().for_each(|copy| {
+
+            for copy in &publication.copies {
                 self.queues
                     .hints
-                    .queued(copy.lane, position::first(copy.now))
-            });
+                    .queued(copy.lane, position::first(copy.now));
+            }
         }
 
-        answer.send(stored.ok_or(Problem::HistoryFull));
-    }
-}
-
-/// Reads the stored messages of one channel.
-pub struct History<'a> {
-    context: &'a Context,
-    name: &'a str,
-    id: ChannelId,
-}
-
-impl<'a> History<'a> {
-    #[must_use]
-    pub fn of(context: &'a Context, app: AppId, name: &'a str) -> Self {
-        Self {
-            context,
-            name,
-            id: channel_id(app, name),
-        }
-    }
-
-    /// The range of the stored messages.
-    pub(super) async fn span(&self, retention: Retention) -> StoreResult<ChannelSpan> {
-        self.context
-            .store
-            .channel_span(self.id, retention, self.context.environment.now())
-            .await
-    }
-
-    /// Reads one page of the messages with `after < seq <= up_to`, in order and in their published
-    /// form.
-    pub(super) async fn read(&self, after: u64, up_to: u64) -> StoreResult<Vec<(u64, Json)>> {
-        let store = &self.context.store;
-        let page = store
-            .channel_messages(self.id, after, up_to, PAGE_MESSAGES_MAX, PAGE_BYTES_MAX)
-            .await?;
-        Ok(page
-            .into_iter()
-            .map(|(kept, message)| (kept.seq, with_kept(&message, &kept, None)))
-            .collect())
-    }
-
-    /// Returns up to `most` messages starting at `from`, each with its seq and in the form
-    /// subscribers receive, and the channel's last seq.
-    pub async fn list(
-        &self,
-        retention: Retention,
-        from: Start,
-        most: usize,
-    ) -> StoreResult<(Vec<(u64, Json)>, u64)> {
-        let span = self.span(retention).await?;
-        let (behind, _) = replay_start(Some(from), span.last, span);
-        let read = self.read(behind, span.last).await?;
-        let message = |(seq, message): (u64, Json)| {
-            let mut text = Vec::new();
-            Message::read(&message)?.write_frame(&mut text, self.name, true);
-            Some((seq, Json::from_trusted_bytes(text.into())))
-        };
-        Ok((
-            read.into_iter().take(most).filter_map(message).collect(),
-            span.last,
-        ))
+        reply.send(stored.ok_or(Problem::HistoryFull));
     }
 }

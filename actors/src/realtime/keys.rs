@@ -1,4 +1,5 @@
-//! A short-lived cache of app keys, since many connections use the same key.
+//! A short-lived cache of the keys of realtime apps. Many connections use the same key, so most
+//! lookups need no store query.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::cache::Cache;
 
-/// Cache lifetime. Revoking a key closes its connections regardless of the cache.
+/// How long a lookup is cached. Revoking a key closes its connections regardless of the cache.
 const RECENT_MS: u64 = 1_000;
 const REMEMBERED_MAX: usize = 4_096;
 
@@ -21,12 +22,14 @@ const REMEMBERED_MAX: usize = 4_096;
 pub struct KnownKey {
     pub key: Arc<AppKey>,
     pub app: Arc<App>,
-    /// The value of `Connections::ends` before the key was read.
+    /// The node's count of revoked credentials, taken before the key was read. It lets the
+    /// connection registry detect a revocation that happened since.
     pub as_of: u64,
 }
 
 impl KnownKey {
-    /// The identity under which its connections are registered, so that revoking the key ends them.
+    /// Returns the identity under which the key's connections are registered, so that revoking the
+    /// key closes them.
     #[must_use]
     pub fn principal(&self) -> Principal {
         key_principal(&self.key, self.app.owner, self.as_of)
@@ -50,8 +53,10 @@ pub(super) fn key_principal(key: &AppKey, owner: UserId, as_of: u64) -> Principa
 pub struct Keys {
     context: Arc<Context>,
     connections: Arc<Connections>,
+    /// Valid keys, each with the time at which it was read.
     known: Cache<AppKeyId, (u64, KnownKey)>,
-    /// Apart from the others, because a client can invent any number of ids.
+    /// Ids that belong to no valid key. They have their own cache, because a client could otherwise
+    /// evict the valid keys by sending made-up ids.
     unknown: Cache<AppKeyId, u64>,
 }
 
@@ -65,21 +70,22 @@ impl Keys {
         }
     }
 
-    /// Returns the key unless it is unknown, revoked or a suspended user's.
+    /// Returns the key, or `None` if it does not exist, is revoked or belongs to a suspended user.
     pub async fn find(&self, id: AppKeyId) -> StoreResult<Option<KnownKey>> {
         let now_ms = self.context.environment.monotonic_ms();
         let is_recent = |at_ms| now_ms.saturating_sub(at_ms) < RECENT_MS;
-        let known = self
+        let cached_key = self
             .known
             .get(&id)
-            .and_then(|(at_ms, known)| is_recent(at_ms).then_some(known));
-        let known = known.filter(|known| !self.connections.has_ended(&known.principal()));
-        if known.is_some() || self.unknown.get(&id).is_some_and(is_recent) {
-            return Ok(known);
+            .and_then(|(at_ms, cached_key)| is_recent(at_ms).then_some(cached_key));
+        let cached_key =
+            cached_key.filter(|cached_key| !self.connections.has_ended(&cached_key.principal()));
+        if cached_key.is_some() || self.unknown.get(&id).is_some_and(is_recent) {
+            return Ok(cached_key);
         }
 
-        // Taken before the read, so that a concurrent revocation also closes the connection being
-        // opened.
+        // The count is taken before the read, so that a concurrent revocation also closes the
+        // connection that is being opened.
         let as_of = self.connections.ends();
         let found = match self.context.store.app_key(id).await {
             Ok((key, app)) if key.revoked_at.is_none() => Some(KnownKey {
@@ -88,13 +94,13 @@ impl Keys {
                 as_of,
             }),
             Ok(_) | Err(StoreError::NotFound) => None,
-            // Not cached, since a suspension can end.
+            // This result is not cached, because the suspension can be lifted.
             Err(StoreError::Suspended) => return Ok(None),
             Err(error) => return Err(error),
         };
 
         match &found {
-            Some(known) => _ = self.known.insert(id, (now_ms, known.clone())),
+            Some(cached_key) => _ = self.known.insert(id, (now_ms, cached_key.clone())),
             None => _ = self.unknown.insert(id, now_ms),
         }
         Ok(found)
@@ -105,7 +111,6 @@ impl Keys {
         self.known.retain(|(_, known)| known.app.id != app);
     }
 
-    /// Evicts a key.
     pub fn forget(&self, id: AppKeyId) {
         self.known.remove(&id);
         self.unknown.remove(&id);

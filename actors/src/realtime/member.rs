@@ -1,5 +1,6 @@
-//! A channel subscriber and its backlog. It gets the member list first, then the history it asked
-//! for, then what was published meanwhile.
+//! One subscriber of a channel, with the messages that are buffered for it. A new subscriber first
+//! receives the member list, then the history that it requested, and then the messages that were
+//! published in the meantime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,51 +9,55 @@ use bytes::Bytes;
 use muster_protocol::wire::websocket::CloseCode;
 use smol_str::SmolStr;
 
-use super::peer::Peer;
 use super::replay::Replay;
-use crate::connections::handler::SocketHandler;
+use super::socket::PeerHandle;
 use crate::egress::{Class, OfOutlet, Outcome, OutletId, Sink};
 use crate::presence::Tracked;
 
-/// Bytes of live messages buffered while a subscriber catches up.
+/// How many bytes of live messages may be buffered while a subscriber catches up.
 pub(super) const WAITING_BYTES_MAX: usize = 1024 * 1024;
 
 /// A subscribed connection.
 pub(super) struct Member {
     pub id: u64,
-    pub peer: Arc<Peer>,
-    /// The peer's sink, held here to save a fan-out one memory access.
+    pub peer: Arc<dyn PeerHandle>,
+    /// The connection's output. Storing it here saves one memory access per subscriber when a
+    /// message is delivered.
     pub sink: Arc<Sink>,
+    /// Whether messages include their sender's metadata.
     pub with_metadata: bool,
+    /// Whether the subscriber receives the member list and its changes.
     pub sees_others: bool,
     pub state: State,
-    /// The member's position among those that have entered the room.
+    /// Orders the members by the time at which they joined.
     pub number: u32,
+    /// The member's presence entry, which is removed when this is dropped.
     pub tracked: Option<Box<Tracked>>,
     more: Option<Box<More>>,
 }
 
-/// Largest backlog written in one go; a larger one is paged from the store if possible.
+/// The largest buffer that is written all at once. If a larger buffer contains only stored
+/// messages, they are read from the store in pages instead.
 const AT_ONCE_BYTES_MAX: usize = 64 * 1024;
 
-/// Fields that few subscribers need.
+/// Fields that few subscribers need. They are boxed to keep the other subscribers small.
 struct More {
-    /// The connection id, which differs from the member id if it subscribes under an alias or in a
-    /// group.
+    /// The connection id. It differs from the member id if the subscription's name has options or
+    /// escapes, or if the member is in a group.
     by: u64,
-    /// The subscriber's alias for the channel.
+    /// The channel name to use in this subscriber's frames.
     label: Option<SmolStr>,
-    /// Whether the member receives only its share of a group's messages.
+    /// Whether the member is in a group, and so receives only the messages that are routed to it.
     shares: bool,
     rest: Option<Rest>,
 }
 
-/// What a subscriber must receive before it goes live.
+/// The messages that a subscriber must receive before live delivery starts.
 struct Rest {
     replay: Replay,
     /// Messages published during the replay.
     waiting: Vec<Bytes>,
-    /// The last seq in `waiting`, if all of those messages are stored.
+    /// The last seq in the buffer, or `None` if the buffer has a message that is not stored.
     waiting_to: Option<u64>,
     /// Whether a task is reading the replay from the store.
     is_coming: bool,
@@ -62,8 +67,13 @@ pub(super) enum State {
     /// The member list has not been sent yet; messages are buffered until it is.
     New(Vec<Bytes>),
     Live,
-    /// The sink was full; presence changes of these peers are sent once it drains.
-    Behind(BTreeSet<SmolStr>),
+    /// The connection's output was full, so presence changes are withheld until it drains.
+    Behind(Box<MissedPresence>),
+}
+
+/// The peers that joined or left while a subscriber's output was full.
+pub(super) struct MissedPresence {
+    pub peer_ids: BTreeSet<SmolStr>,
 }
 
 impl OfOutlet for Member {
@@ -73,11 +83,11 @@ impl OfOutlet for Member {
 }
 
 impl Member {
-    pub fn new(peer: &Arc<Peer>, with_metadata: bool, sees_others: bool) -> Self {
+    pub fn new(peer: &Arc<dyn PeerHandle>, with_metadata: bool, sees_others: bool) -> Self {
         Self {
-            id: peer.id,
+            id: peer.socket().id,
             peer: peer.clone(),
-            sink: peer.sink.clone(),
+            sink: peer.socket().sink.clone(),
             with_metadata,
             sees_others,
             state: State::New(Vec::new()),
@@ -88,16 +98,17 @@ impl Member {
     }
 
     pub fn peer_id(&self) -> &SmolStr {
-        &self.peer.grant.peer
+        &self.peer.socket().grant.peer
     }
 
-    /// Sets a separate member id and a channel alias. `shares` makes it a group member.
-    pub fn also(mut self, id: u64, label: SmolStr, shares: bool) -> Self {
-        let by = std::mem::replace(&mut self.id, id);
+    /// Gives the member its own id and channel name, so that one connection can subscribe to a
+    /// channel more than once.
+    pub fn also(mut self, id: u64, label: SmolStr, is_in_group: bool) -> Self {
+        let connection_id = std::mem::replace(&mut self.id, id);
         self.more = Some(Box::new(More {
-            by,
+            by: connection_id,
             label: Some(label),
-            shares,
+            shares: is_in_group,
             rest: None,
         }));
         self
@@ -106,21 +117,21 @@ impl Member {
     /// Schedules a replay ahead of live messages. Does nothing for group members or during another
     /// replay.
     pub fn replay(&mut self, replay: Replay) {
-        let by = self.id;
-        let more = self.more.get_or_insert_with(|| {
+        let connection_id = self.id;
+        let extras = self.more.get_or_insert_with(|| {
             Box::new(More {
-                by,
+                by: connection_id,
                 label: None,
                 shares: false,
                 rest: None,
             })
         });
-        if !more.shares && more.rest.is_none() {
-            let waiting_to = Some(replay.up_to);
-            more.rest = Some(Rest {
+        if !extras.shares && extras.rest.is_none() {
+            let last_buffered_seq = Some(replay.up_to);
+            extras.rest = Some(Rest {
                 replay,
                 waiting: Vec::new(),
-                waiting_to,
+                waiting_to: last_buffered_seq,
                 is_coming: false,
             });
         }
@@ -130,96 +141,102 @@ impl Member {
         self.more.as_mut()?.rest.as_mut()
     }
 
-    /// Claims the replay for the calling task. Returns `None` if there is none or it is already
-    /// claimed.
-    pub fn begin_reading(&mut self) -> Option<()> {
-        let rest = self.rest()?;
-        (!std::mem::replace(&mut rest.is_coming, true)).then_some(())
+    /// Claims the replay for the calling task. Returns `false` if there is no replay, or if another
+    /// task has claimed it.
+    pub fn begin_reading(&mut self) -> bool {
+        self.rest()
+            .is_some_and(|catch_up| !std::mem::replace(&mut catch_up.is_coming, true))
     }
 
-    /// The range still to be read from the store. A large buffered backlog is merged into it, so
-    /// that it is sent in pages.
+    /// Returns the range that must still be read from the store. If the replay has finished but the
+    /// buffer is large, the buffer is discarded and its range is returned, so that it is sent in
+    /// pages.
     pub fn missing(&mut self) -> Option<Replay> {
-        let rest = self.rest()?;
-        let is_much = || rest.waiting.iter().map(Bytes::len).sum::<usize>() > AT_ONCE_BYTES_MAX;
-        if let Some(waiting_to) = rest
-            .waiting_to
-            .filter(|_| rest.replay.behind >= rest.replay.up_to && is_much())
+        let catch_up = self.rest()?;
+        let is_replay_finished = catch_up.replay.behind >= catch_up.replay.up_to;
+        if let Some(last_buffered_seq) = catch_up.waiting_to
+            && is_replay_finished
+            && total_bytes(&catch_up.waiting) > AT_ONCE_BYTES_MAX
         {
-            rest.replay.up_to = waiting_to;
-            rest.waiting.clear();
+            catch_up.replay.up_to = last_buffered_seq;
+            catch_up.waiting.clear();
         }
-        Some(rest.replay).filter(|replay| replay.behind < replay.up_to)
+
+        (catch_up.replay.behind < catch_up.replay.up_to).then_some(catch_up.replay)
     }
 
-    /// The last seq that was sent, while a replay is under way.
+    /// Returns the last seq that was sent, or `None` if no replay is in progress.
     pub fn replayed(&mut self) -> Option<u64> {
-        self.rest().map(|rest| rest.replay.behind)
+        self.rest().map(|catch_up| catch_up.replay.behind)
     }
 
     /// Advances the replay to `seq`.
     pub fn advance_replay(&mut self, seq: u64) {
-        if let Some(rest) = self.rest() {
-            rest.replay.behind = seq;
+        if let Some(catch_up) = self.rest() {
+            catch_up.replay.behind = seq;
         }
     }
 
     /// Flushes buffered messages and switches to live delivery.
     pub fn go_live(&mut self) {
-        let Some(rest) = self.more.as_mut().and_then(|more| more.rest.take()) else {
+        let Some(catch_up) = self.more.as_mut().and_then(|extras| extras.rest.take()) else {
             return;
         };
         if self.label().is_none() {
             self.more = None;
         }
-        self.take_all(rest.waiting);
+        self.take_all(catch_up.waiting);
     }
 
-    pub fn take_all(&mut self, waiting: Vec<Bytes>) {
-        let _is_there = waiting
-            .into_iter()
-            .all(|frames| self.take(frames, None) == Outcome::Taken);
+    pub fn take_all(&mut self, buffer: Vec<Bytes>) {
+        for frames in buffer {
+            if self.take(frames, None) != Outcome::Taken {
+                break;
+            }
+        }
     }
 
     pub fn by(&self) -> u64 {
-        self.more.as_ref().map_or(self.id, |more| more.by)
+        self.more.as_ref().map_or(self.id, |extras| extras.by)
     }
 
-    /// Whether the member receives only its share of a group's messages.
     pub fn shares(&self) -> bool {
-        self.more.as_ref().is_some_and(|more| more.shares)
+        self.more.as_ref().is_some_and(|extras| extras.shares)
     }
 
-    /// The subscriber's alias for the channel, if any.
+    /// Returns the channel name to use in this subscriber's frames, if the member has its own.
     pub fn label(&self) -> Option<&SmolStr> {
         self.more.as_ref()?.label.as_ref()
     }
 
-    /// Writes or buffers messages. `stored` is their seq range if they are stored, which lets a
-    /// full connection catch up later instead of being closed.
-    pub fn take(&mut self, frames: Bytes, stored: Option<Replay>) -> Outcome {
-        let fits = |waiting: &[Bytes]| {
-            waiting.iter().map(Bytes::len).sum::<usize>() + frames.len() <= WAITING_BYTES_MAX
-        };
-        if let Some(rest) = self.more.as_mut().and_then(|more| more.rest.as_mut()) {
-            let waiting_to = stored
-                .filter(|_| rest.waiting_to.is_some())
-                .map(|stored| stored.up_to);
-            if fits(&rest.waiting) {
-                rest.waiting.push(frames);
-                rest.waiting_to = waiting_to;
+    /// Writes or buffers messages. If the messages are stored, `stored_range` has their seqs, and a
+    /// subscriber that is too slow can read them from the store later. Otherwise a slow subscriber
+    /// is disconnected.
+    pub fn take(&mut self, frames: Bytes, stored_range: Option<Replay>) -> Outcome {
+        let fits = |buffer: &[Bytes]| total_bytes(buffer) + frames.len() <= WAITING_BYTES_MAX;
+
+        if let Some(catch_up) = self.more.as_mut().and_then(|extras| extras.rest.as_mut()) {
+            let last_buffered_seq = catch_up
+                .waiting_to
+                .and(stored_range)
+                .map(|range| range.up_to);
+            if fits(&catch_up.waiting) {
+                catch_up.waiting.push(frames);
+                catch_up.waiting_to = last_buffered_seq;
                 return Outcome::Taken;
             }
 
-            if let Some(up_to) = waiting_to {
-                rest.waiting.clear();
-                rest.replay.up_to = up_to;
-                rest.waiting_to = waiting_to;
+            // The buffer is full. If all of its messages are stored, the replay can cover them
+            // instead.
+            if let Some(up_to) = last_buffered_seq {
+                catch_up.waiting.clear();
+                catch_up.replay.up_to = up_to;
+                catch_up.waiting_to = last_buffered_seq;
                 return Outcome::Taken;
             }
-        } else if let State::New(waiting) = &mut self.state {
-            if fits(waiting) {
-                waiting.push(frames);
+        } else if let State::New(buffer) = &mut self.state {
+            if fits(buffer) {
+                buffer.push(frames);
                 return Outcome::Taken;
             }
         } else {
@@ -227,14 +244,19 @@ impl Member {
                 Outcome::Full => {}
                 outcome => return outcome,
             }
-            if let Some(stored) = stored {
-                self.replay(stored);
+            if let Some(stored_range) = stored_range {
+                self.replay(stored_range);
                 return Outcome::Full;
             }
         }
 
         self.peer
+            .socket()
             .close(CloseCode::Overloaded, "the client is reading too slowly");
         Outcome::Gone
     }
+}
+
+pub(super) fn total_bytes(frames: &[Bytes]) -> usize {
+    frames.iter().map(Bytes::len).sum()
 }

@@ -1,43 +1,47 @@
-//! The realtime channels at `/v1`, built on the node's shared topics, presence and connections.
+//! The realtime channels at `/v1`. A client, called a *peer*, belongs to an *app* and can subscribe
+//! to the app's channels, publish to them, and send direct messages to other peers.
 //!
-//! A channel maps to a topic of its app, in both [`crate::pubsub`] and [`crate::presence`]. This
-//! module adds what these clients expect: the member list follows the subscription's reply in one
-//! frame, and existing members learn of the newcomer before that.
+//! Each channel maps to a topic in both [`crate::pubsub`] and [`crate::presence`]. This module adds
+//! the ordering that these clients expect: existing members learn of a new member before its
+//! subscription is confirmed, and the member list follows the confirmation in one frame.
 //!
 //! # Layout
-//! * `peer`: a connection; `directory`: finds and reaches it; `expiry`: closes it with its token
-//! * `subscriptions`: what it receives; `subscribing`: how that changes; `patterns`: wildcard
-//!   subscriptions
-//! * `rooms`: the channels in use on this node; `room`: one channel's subscribers, each a `member`
-//! * `publishing`: accepts messages; `history`: stores them; `replay`: delivers them in order and
-//!   fills gaps
-//! * `resuming`: continues subscriptions after a close that the server chose
-//! * `groups`: subscribers that share messages; `slots`: group members that acknowledge each
-//! * `interventions`: questions to people; `bridge`: maps peers to agents and channels to Phoenix
-//!   topics
-//! * `node_requests`: requests to all nodes
-//! * `apps`, [`keys`], `usage`: app management, the key cache and quotas; [`end_users`]: what their
-//!   tokens depend on
+//! A module uses only modules from its own line and the lines above it.
+//! * Basics: `replay` (ranges of history), `node_requests` (requests to all nodes), [`keys`] and
+//!   [`end_users`] (credential caches), `open_questions`, `usage` (quotas), `history_reader`
+//! * Reaching a connection: `socket` (its frames), `directory` (lookup by peer id), `expiry`
+//! * Delivery: `member` (one subscriber), `room` (one channel's subscribers on this node), `rooms`,
+//!   `patterns` (wildcards), `groups` and `group_workers` (subscribers that divide messages)
+//! * Services: `fanout`, `history_writer`, `publishing`, `interventions` (questions to people),
+//!   `apps`, `resuming` (continuing subscriptions after a reconnect)
+//! * One connection's requests: `bridge` (agents and tasks), `subscriptions`, `subscribing`,
+//!   `question_requests`
+//! * `peer`: the connection, which combines these parts
 
 mod apps;
 mod bridge;
 mod directory;
 pub mod end_users;
 mod expiry;
+mod fanout;
+mod group_workers;
 mod groups;
 mod history;
+mod history_reader;
 mod interventions;
 pub mod keys;
 mod member;
 mod node_requests;
+mod open_questions;
 mod patterns;
 mod peer;
 mod publishing;
+mod question_requests;
 mod replay;
 mod resuming;
 mod room;
 mod rooms;
-mod slots;
+mod socket;
 mod subscribing;
 mod subscriptions;
 mod usage;
@@ -53,49 +57,46 @@ use self::apps::Apps;
 use self::directory::{Directory, peer_of_topic};
 use self::end_users::EndUsers;
 use self::expiry::Expiries;
+use self::fanout::Fanout;
 use self::groups::Groups;
 use self::history::HistoryWriter;
 use self::interventions::Interventions;
 use self::keys::Keys;
 use self::node_requests::{Envelope, NodeRequest, Nodes, PresenceBarrier, REPLY, REQUEST, ROUTED};
 use self::patterns::Patterns;
-use self::publishing::{Fanout, Publisher};
-use self::resuming::{PositionWriter, Positions};
+use self::publishing::Publisher;
+use self::resuming::ResumePositions;
 use self::rooms::Rooms;
+use self::subscribing::SubscriptionServices;
 use self::usage::Meters;
 use crate::context::Context;
 use crate::pubsub::Listener;
-use crate::queues::Queues;
 use crate::runtime;
-use crate::runtime::group_commit::{self, Bounds, Queue};
 use crate::services::Core;
 
-pub use self::history::History;
+pub use self::history_reader::History;
 pub use self::peer::{Admission, Peer, RATE};
 pub use self::publishing::{PeerMessage, Publish};
 
-/// Event for a message published on a channel.
+/// The pubsub event for a message that was published on a channel.
 const MESSAGE: &str = "message";
 
-/// Wires the parts, hands them to connections and endpoints, and routes other nodes' requests to
-/// them.
+/// Holds the realtime services of this node, and passes other nodes' requests to them.
 pub struct Realtime {
     pub apps: Apps,
     pub keys: Arc<Keys>,
     pub end_users: Arc<EndUsers>,
     pub meters: Arc<Meters>,
     pub directory: Arc<Directory>,
-    pub expiries: Expiries,
+    pub expiries: Expiries<Peer>,
     pub rooms: Arc<Rooms>,
     pub publisher: Publisher,
-    pub interventions: Interventions,
+    pub interventions: Arc<Interventions>,
     fanout: Arc<Fanout>,
-    positions: Queue<Positions>,
-    barrier: PresenceBarrier,
+    subscription_services: SubscriptionServices,
     nodes: Arc<Nodes>,
     context: Arc<Context>,
     core: Arc<Core>,
-    queues: Arc<Queues>,
 }
 
 impl Realtime {
@@ -125,11 +126,7 @@ impl Realtime {
             meters.clone(),
         ));
 
-        let patterns = Arc::new(Patterns::new(
-            context.pubsub.clone(),
-            meters.clone(),
-            nodes.clone(),
-        ));
+        let patterns = Arc::new(Patterns::new(context.pubsub.clone(), nodes.clone()));
         let groups = Groups::new(context.clone(), presence.clone(), rooms.clone());
         let fanout = Arc::new(Fanout {
             pubsub: context.pubsub.clone(),
@@ -155,19 +152,20 @@ impl Realtime {
                 history: HistoryWriter::new(context, queues.clone(), fanout.clone()),
                 fanout: fanout.clone(),
             },
-            interventions: Interventions {
+            interventions: Arc::new(Interventions {
                 context: context.clone(),
                 meters: meters.clone(),
                 directory: directory.clone(),
                 nodes: nodes.clone(),
+            }),
+            expiries: Expiries::new(),
+            subscription_services: SubscriptionServices {
+                rooms: rooms.clone(),
+                fanout: fanout.clone(),
+                queues,
+                positions: ResumePositions::new(context),
+                barrier: PresenceBarrier::new(presence.clone(), &nodes),
             },
-            expiries: Expiries::default(),
-            positions: group_commit::start(
-                PositionWriter(context.clone()),
-                Bounds::NONE,
-                &context.metrics,
-            ),
-            barrier: PresenceBarrier::new(presence.clone(), &nodes),
             context: context.clone(),
             core: core.clone(),
             keys,
@@ -177,16 +175,16 @@ impl Realtime {
             rooms,
             fanout,
             nodes,
-            queues,
         })
     }
 
-    /// The distinct peers in a channel, on all nodes.
+    /// Returns the presence entry of each peer in a channel, on all nodes.
     pub async fn peers_in(&self, app: AppId, channel: &str) -> BTreeMap<SmolStr, Json> {
-        self.rooms.peers_in(app, channel, &self.barrier).await
+        let barrier = &self.subscription_services.barrier;
+        self.rooms.peers_in(app, channel, barrier).await
     }
 
-    /// Starts handling what other nodes send.
+    /// Starts listening for requests from other nodes.
     pub async fn join_nodes(self: &Arc<Self>) {
         if !self.context.cluster.is_alone() {
             self.nodes.listen(Arc::new(Arc::downgrade(self))).await;
@@ -194,22 +192,22 @@ impl Realtime {
     }
 
     fn handle_request(self: Arc<Self>, request: Envelope) {
-        let what = request.what.clone();
+        let body = request.what.clone();
         let nodes = self.nodes.clone();
         let reply = move |value| nodes.reply(&request, value);
-        match what {
+
+        match body {
             NodeRequest::FlushPresence => self.core.presence.when_told(Box::new(move || reply(0))),
             NodeRequest::Remove(topic) => {
-                reply(
-                    peer_of_topic(&topic)
-                        .map_or(0, |(app, peer)| self.directory.disconnect_here(app, peer)),
-                );
+                let closed = peer_of_topic(&topic)
+                    .map_or(0, |(app, peer)| self.directory.disconnect_here(app, peer));
+                reply(closed);
             }
             NodeRequest::CountPatterns(app, channel) => {
                 reply(self.fanout.patterns.count_here(app, &channel))
             }
             NodeRequest::Asked(app) => {
-                self.meters.of(app).questions.note();
+                self.meters.of(app).questions.record_possible_question();
                 reply(0);
             }
             NodeRequest::Changed(app) => {
@@ -237,8 +235,9 @@ impl Listener for Weak<Realtime> {
             return;
         };
 
-        // A newer node may send events that this node cannot read.
-        let _unreadable = match event {
+        // Parse errors are ignored, because a newer node may send events that this node cannot
+        // read.
+        let _ = match event {
             REQUEST => payload
                 .parse()
                 .map(|request| realtime.handle_request(request)),

@@ -1,7 +1,7 @@
-//! Requests to all nodes: confirm that presence was delivered, count or close connections, reload
-//! an app.
+//! Sends requests about realtime channels to all other nodes, and collects their replies. The
+//! requests flush presence, count or close connections, and reload an app.
 //!
-//! Requests and replies are ordinary publications, so they arrive after the sender's earlier
+//! Requests and replies are ordinary pubsub messages, so they arrive after the sender's earlier
 //! presence updates. A node that does not reply in time is skipped.
 
 use std::sync::Arc;
@@ -23,17 +23,17 @@ use crate::runtime::reply::Reply;
 
 /// The topic for requests to all nodes.
 const NODES: &str = "v1-nodes";
-/// The topic for requests that nodes of 92300d0 cannot read, so that nobody waits for their
-/// replies.
+/// The topic for requests that nodes of release 92300d0 cannot parse. Those nodes do not subscribe
+/// to it, so the sender does not wait for their replies.
 const NEWER_NODES: &str = "v1-nodes-2";
 pub(super) const REQUEST: &str = "ask";
 pub(super) const REPLY: &str = "answer";
-/// A message for a member of a group at this node.
+/// The event that carries a channel message to a group member on the receiving node.
 pub(super) const ROUTED: &str = "give";
 /// How long a node may take to reply.
 const REPLY_WITHIN: Duration = Duration::from_secs(1);
 
-/// The topic for replies to one node.
+/// Returns the topic for the replies and group messages that are addressed to one node.
 pub(super) fn node_topic(node: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-node:{node}")
 }
@@ -50,13 +50,13 @@ pub(super) enum NodeRequest {
     /// Reply once all earlier presence updates have been delivered.
     #[serde(rename = "Told")]
     FlushPresence,
-    /// Close the connections of the peer with this topic; reply with their number.
+    /// Close the connections of the peer with this topic, and reply with their number.
     Remove(SmolStr),
-    /// Flush the app's usage; reply with its connection count.
+    /// Write the app's usage to the store, and reply with its number of connections.
     Count(AppId),
     /// Reload the app.
     Changed(AppId),
-    /// Record that the app has open interventions.
+    /// Record that the app has an open question.
     Asked(AppId),
     /// Reply with the number of connections that receive this channel through a pattern.
     CountPatterns(AppId, SmolStr),
@@ -98,21 +98,22 @@ impl Nodes {
     }
 
     /// Sends a request to the other nodes and returns the sum of their replies.
-    pub async fn request(&self, what: NodeRequest) -> usize {
+    pub async fn request(&self, body: NodeRequest) -> usize {
         let Context {
             cluster, pubsub, ..
         } = &*self.context;
-        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
-        let topic = if matches!(what, NodeRequest::CountPatterns(..)) {
+
+        let request_id = self.numbers.fetch_add(1, Ordering::Relaxed);
+        let topic = if matches!(body, NodeRequest::CountPatterns(..)) {
             NEWER_NODES
         } else {
             NODES
         };
 
         let request = Json::of(&Envelope {
-            number,
+            number: request_id,
             from: cluster.me().name.as_str().into(),
-            what,
+            what: body,
         });
         let send = || {
             let recipients = pubsub.publish_elsewhere(topic, REQUEST, &request);
@@ -127,7 +128,7 @@ impl Nodes {
         };
 
         self.replies
-            .collect(number, REPLY_WITHIN, send)
+            .collect(request_id, REPLY_WITHIN, send)
             .await
             .into_iter()
             .sum()
@@ -148,7 +149,8 @@ impl Nodes {
     }
 }
 
-/// Lets callers wait for presence to be delivered; concurrent ones share a round trip.
+/// Lets callers wait until their presence updates have been delivered on all nodes. Concurrent
+/// callers share one round trip.
 pub(super) struct PresenceBarrier(Queue<Reply<()>>);
 
 impl PresenceBarrier {
@@ -164,7 +166,7 @@ impl PresenceBarrier {
     pub async fn wait(&self) {
         let (reply, flushed) = Reply::channel();
         self.0.submit(Weight::row(0), reply).await;
-        let _flushed = flushed.await;
+        let _ = flushed.await;
     }
 }
 
@@ -174,19 +176,24 @@ impl Commit for Flush {
     const NAME: &'static str = "presence_barrier";
     type Write = Reply<()>;
 
-    async fn commit(&self, waiting: Vec<Reply<()>>) {
+    async fn commit(&self, waiters: Vec<Reply<()>>) {
         let Self(presence, nodes) = self;
-        let flush = || {
+        let flush_local = || {
             let (reply, delivered) = Reply::<()>::channel();
             presence.when_told(Box::new(|| reply.send(Ok(()))));
             delivered
         };
-        let _delivered = flush().await;
+
+        let _ = flush_local().await;
         nodes.request(NodeRequest::FlushPresence).await;
         if !nodes.context.cluster.is_alone() {
-            // The entries of a newly watched channel have come ahead of the replies.
-            let _delivered = flush().await;
+            // If this node has just started to watch a channel, the other nodes sent their presence
+            // entries before replying. Those entries must be delivered too.
+            let _ = flush_local().await;
         }
-        waiting.into_iter().for_each(|reply| reply.send(Ok(())));
+
+        for reply in waiters {
+            reply.send(Ok(()));
+        }
     }
 }

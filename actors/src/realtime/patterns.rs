@@ -1,6 +1,7 @@
-//! Pattern subscriptions: a listener receives all publications of the app and filters them by
-//! channel.
+//! Delivers messages to pattern subscriptions, such as `rooms/*`. A connection with patterns
+//! receives every message of its app, and filters the messages by channel name.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -9,25 +10,28 @@ use muster_protocol::base::json::Json;
 use muster_protocol::realtime::frame::Message;
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::wire::websocket::encoder;
+use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::MESSAGE;
 use super::node_requests::{NodeRequest, Nodes};
-use super::peer::Peer;
-use super::usage::{Meter, Meters};
+use super::socket::PeerHandle;
 use crate::pubsub::{Listener, PubSub, Subscription};
 
-/// The subscription shared by all patterns of a connection.
+/// A connection's subscription to all messages of its app. All patterns of the connection share it.
 pub(super) struct Listening {
     patterns: Arc<Patterns>,
-    meter: Arc<Meter>,
-    peer: u64,
+    app: AppId,
+    connection_id: u64,
     _subscription: Subscription,
 }
 
 impl Drop for Listening {
     fn drop(&mut self) {
-        self.meter.pattern_peers.lock().remove(&self.peer);
+        self.patterns
+            .peers
+            .lock()
+            .remove(&(self.app, self.connection_id));
         self.patterns.listeners.fetch_sub(1, Ordering::Release);
     }
 }
@@ -40,12 +44,13 @@ pub(super) struct PatternSubscription {
 }
 
 /// Receives all of an app's publications and forwards those that match the peer's patterns.
-struct PatternListener(Weak<Peer>);
+struct PatternListener(Weak<dyn PeerHandle>);
 
 impl Listener for PatternListener {
     fn hear(&self, _event: &str, payload: &Json) {
         let Some(peer) = self.0.upgrade() else { return };
-        let Some(message) = Message::read(payload).filter(|message| message.by != peer.id) else {
+        let socket = peer.socket();
+        let Some(message) = Message::read(payload).filter(|message| message.by != socket.id) else {
             return;
         };
 
@@ -53,13 +58,13 @@ impl Listener for PatternListener {
             .channel
             .and_then(|channel| serde_json::from_str::<String>(channel.get()).ok());
         let Some(channel) = channel else { return };
-        let Some(with_metadata) = peer.channels.lock().wants(&channel) else {
+        let Some(with_metadata) = peer.match_patterns(&channel) else {
             return;
         };
 
         let mut frame = Vec::with_capacity(message.data.get().len() + 128);
         message.write_frame(&mut frame, &channel, with_metadata);
-        peer.broadcast(&encoder::text(&frame));
+        socket.broadcast(&encoder::text(&frame));
     }
 }
 
@@ -70,76 +75,78 @@ fn patterns_topic(app: AppId) -> SmolStr {
 
 pub(super) struct Patterns {
     pubsub: Arc<PubSub>,
-    meters: Arc<Meters>,
     nodes: Arc<Nodes>,
-    /// Number of local connections with pattern subscriptions.
+    /// The number of local connections that have pattern subscriptions, or are about to. Publishers
+    /// read it without taking a lock.
     listeners: AtomicUsize,
+    /// The local connections with pattern subscriptions, by app and connection id.
+    peers: Mutex<BTreeMap<(AppId, u64), Weak<dyn PeerHandle>>>,
 }
 
 impl Patterns {
-    pub fn new(pubsub: Arc<PubSub>, meters: Arc<Meters>, nodes: Arc<Nodes>) -> Self {
+    pub fn new(pubsub: Arc<PubSub>, nodes: Arc<Nodes>) -> Self {
         Self {
             pubsub,
-            meters,
             nodes,
             listeners: AtomicUsize::new(0),
+            peers: Mutex::default(),
         }
     }
 
-    /// Encodes the message only if somebody may listen, since few apps use patterns.
-    pub fn publish(&self, app: AppId, message: impl FnOnce() -> Json) {
+    /// Publishes a message to the app's pattern subscribers. Few apps use patterns, so the message
+    /// is encoded only if there may be a subscriber.
+    pub fn publish(&self, app: AppId, encode: impl FnOnce() -> Json) {
         let topic = patterns_topic(app);
         if self.listeners.load(Ordering::Acquire) > 0 || !self.pubsub.wanted_by(&topic).is_empty() {
-            self.pubsub.publish(&topic, MESSAGE, message());
+            self.pubsub.publish(&topic, MESSAGE, encode());
         }
     }
 
-    /// Subscribes a connection to all publications of its app, on all nodes.
-    pub async fn listen(self: &Arc<Self>, peer: &Arc<Peer>) -> Listening {
+    /// Subscribes a connection to all messages of its app, from all nodes.
+    pub async fn listen(self: &Arc<Self>, peer: &Arc<dyn PeerHandle>) -> Listening {
+        let app = peer.socket().app();
+        let connection_id = peer.socket().id;
+
         self.listeners.fetch_add(1, Ordering::Release);
         let listener = Arc::new(PatternListener(Arc::downgrade(peer)));
         let subscription = self
             .pubsub
-            .listen(patterns_topic(peer.app()), peer.id, listener)
+            .listen(patterns_topic(app), connection_id, listener)
             .await;
 
-        peer.meter
-            .pattern_peers
+        self.peers
             .lock()
-            .insert(peer.id, Arc::downgrade(peer));
+            .insert((app, connection_id), Arc::downgrade(peer));
         Listening {
             patterns: self.clone(),
-            meter: peer.meter.clone(),
-            peer: peer.id,
+            app,
+            connection_id,
             _subscription: subscription,
         }
     }
 
-    /// How many connections receive a channel through a pattern, on all nodes.
+    /// Counts the connections on all nodes that receive a channel through a pattern.
     pub async fn count_subscribers(&self, app: AppId, channel: &str) -> usize {
-        let here = self.count_here(app, channel);
+        let local_count = self.count_here(app, channel);
         if self.pubsub.wanted_by(&patterns_topic(app)).is_empty() {
-            return here;
+            return local_count;
         }
-        here + self
-            .nodes
-            .request(NodeRequest::CountPatterns(app, channel.into()))
-            .await
+
+        let request = NodeRequest::CountPatterns(app, channel.into());
+        local_count + self.nodes.request(request).await
     }
 
     pub fn count_here(&self, app: AppId, channel: &str) -> usize {
         let peers: Vec<_> = self
-            .meters
-            .of(app)
-            .pattern_peers
+            .peers
             .lock()
-            .values()
-            .cloned()
+            .range((app, 0)..=(app, u64::MAX))
+            .map(|(_, peer)| peer.clone())
             .collect();
         peers
             .iter()
             .filter_map(Weak::upgrade)
-            .filter(|peer| peer.channels.lock().wants(channel).is_some())
+            .filter(|peer| peer.match_patterns(channel).is_some())
             .count()
     }
 }

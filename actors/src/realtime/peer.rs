@@ -1,83 +1,85 @@
-//! One connection of a peer.
+//! One WebSocket connection of a peer, which is a client of the realtime channels. This module
+//! starts and ends the connection, and passes each incoming frame to the type that handles it.
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
-use muster_protocol::base::ids::{AppId, UserId};
+use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
+use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
+use muster_protocol::realtime::namespace::SubscribeOptions;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{self, ClientRequest, Request};
+use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
-use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
+use smol_str::SmolStr;
 
 use super::Realtime;
-use super::bridge::Bridge;
+use super::bridge::{Bridge, bridged_topic};
+use super::expiry::ExpiringConnection;
+use super::group_workers::DeliveryClaims;
 use super::keys::key_principal;
 use super::publishing::{Outcome, PeerMessage, Publish};
-use super::subscriptions::{Channels, Due};
+use super::question_requests::QuestionHandler;
+use super::socket::{PeerHandle, PeerSocket};
+use super::subscribing::ChannelSubscriber;
+use super::subscriptions::SubscriptionTable;
 use super::usage::Meter;
 use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
+use crate::egress::Sink;
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Sink};
+use crate::runtime::span;
 
-/// Frame rate limit per connection, unless the app overrides it.
+/// The rate limit for a connection's incoming frames, unless its app sets another.
 pub const RATE: Rate = Rate::per_second(100, 200);
-/// Reconnect delay suggested to clients when the node shuts down.
+/// The reconnect delay that is suggested to clients when the node shuts down.
 const RETRY_AFTER_MS: u64 = 1_000;
 
-/// Every connection holds one for life, so what few need is boxed.
+/// A realtime connection. Idle connections keep this in memory, so rarely needed parts are behind
+/// pointers.
 pub struct Peer {
-    pub(super) realtime: Arc<Realtime>,
-    /// Connection id, unique across the cluster.
-    pub(super) id: u64,
-    pub(super) grant: Grant,
-    pub sink: Arc<Sink>,
-    pub life: PeerLiveness,
-    pub(super) channels: Mutex<Channels>,
-    rate: Rate,
-    bucket: Mutex<TokenBucket>,
-    pub(super) meter: Arc<Meter>,
-    is_over: AtomicBool,
-    registered: OnceLock<Registered>,
+    realtime: Arc<Realtime>,
+    socket: PeerSocket,
+    subscriptions: Mutex<SubscriptionTable>,
+    meter: Arc<Meter>,
+    registration: OnceLock<Registered>,
     /// Counts towards the app's connection limit.
-    _place: Place,
+    _connection_permit: Place,
     /// Set if the app is bound to agents.
-    pub(super) bridge: Option<Box<Bridge>>,
-    pub(super) myself: Weak<Self>,
+    bridge: Option<Arc<Bridge>>,
 }
 
-/// What the handshake has established about a peer.
+/// The result of a successful handshake.
 pub struct Admission {
+    /// The peer's identity and permissions.
     pub grant: Grant,
-    /// The value of `Connections::ends` when the key was checked.
+    /// The node's count of revoked credentials when the key was checked. It lets the connection
+    /// registry detect a revocation that happened since.
     pub as_of: u64,
-    /// The owner of its app.
+    /// The owner of the peer's app.
     pub owner: UserId,
     pub address: IpAddr,
-    /// Rate limit for incoming frames.
+    /// The rate limit for incoming frames.
     pub rate: Rate,
-    /// The slot reserved under the app's connection limit.
+    /// Counts towards the app's connection limit.
     pub place: Place,
-    /// The peer's identity outside its app, if the app is bound to agents.
+    /// The identity with which the peer reaches agents and tasks, if the app is bound to agents.
     pub principal: Option<Principal>,
-    /// Token metadata, sent to the token's holder.
+    /// The token's private metadata, which is sent only to this peer.
     pub metadata: Option<Json>,
 }
 
 impl Peer {
-    /// Registers a new connection and sends the welcome frame once all nodes know of it.
+    /// Registers a new connection, and sends the welcome frame once all nodes can reach it.
     pub async fn start(
         realtime: Arc<Realtime>,
         admission: Admission,
@@ -89,332 +91,412 @@ impl Peer {
             owner,
             address,
             rate,
-            place,
+            place: permit,
             principal,
             metadata,
         } = admission;
 
-        let now_ms = realtime.context.environment.monotonic_ms();
-        // 0 means no connection.
-        let id = u64::from_be_bytes(realtime.context.environment.random()).max(1);
-        let peer = Arc::new_cyclic(|myself| Self {
-            id,
-            sink,
-            life: PeerLiveness::new(now_ms),
-            channels: Mutex::default(),
-            bucket: Mutex::new(TokenBucket::new(rate, now_ms)),
-            rate,
-            meter: realtime.meters.of(grant.key.app),
-            is_over: AtomicBool::new(false),
-            registered: OnceLock::new(),
-            _place: place,
-            bridge: principal.map(|principal| Box::new(Bridge::new(principal))),
-            myself: myself.clone(),
-            realtime,
-            grant,
+        let socket = PeerSocket::new(realtime.context.clone(), grant, sink, rate);
+        let meter = realtime.meters.of(socket.app());
+        let peer = Arc::new_cyclic(|myself: &Weak<Self>| {
+            let bridge = principal.map(|principal| {
+                Bridge::new(
+                    realtime.core.clone(),
+                    meter.clone(),
+                    myself.clone(),
+                    principal,
+                )
+            });
+            Self {
+                realtime,
+                socket,
+                subscriptions: Mutex::default(),
+                meter,
+                registration: OnceLock::new(),
+                _connection_permit: permit,
+                bridge,
+            }
         });
 
-        // Hold direct messages until the welcome frame is written.
-        let greeted = Due::new(&peer);
+        // Direct messages can arrive as soon as the connection is registered, but the welcome frame
+        // must come first.
+        let socket = &peer.socket;
+        let pause = socket.pause_direct_messages();
         peer.register(as_of, owner, address).await;
-        let now = peer.realtime.context.environment.now();
+        let now = socket.context.environment.now();
         let welcome = frame::welcome(
-            &peer.grant.peer,
-            peer.grant.expires_at(),
+            &socket.grant.peer,
+            socket.grant.expires_at(),
             now,
             metadata.as_ref(),
         );
+        socket.write(welcome.as_bytes());
+        drop(pause);
 
-        peer.write(welcome.as_bytes());
-        drop(greeted);
-        peer.send_open_questions();
-        if let Some(agent) = peer.agent() {
-            peer.begin_as_agent(agent);
+        peer.questions().send_open_questions(&peer.meter);
+        if let Some(bridge) = &peer.bridge {
+            bridge.join_agent_topics();
         }
         peer
     }
 
     async fn register(self: &Arc<Self>, as_of: u64, owner: UserId, address: IpAddr) {
         let realtime = &self.realtime;
-        self.realtime.context.metrics.sockets.inc();
-        realtime.directory.add(self);
-        realtime.expiries.add(self);
+        realtime.context.metrics.sockets.inc();
+        realtime.directory.add(self.clone());
+        realtime.expiries.add(&self.socket, self);
 
-        // The connection is registered under its key, so that revoking the key closes the
-        // connection.
+        // The connection is registered under its key, so that revoking the key closes it.
         let principal = Principal {
             address: Some(address),
-            ..key_principal(&self.grant.key, owner, as_of)
+            ..key_principal(&self.socket.grant.key, owner, as_of)
         };
-        let weak: Weak<dyn Connection> = self.myself.clone();
-        let _once = self
-            .registered
-            .set(self.realtime.core.connections.register(&principal, weak));
-        if !self.realtime.context.cluster.is_alone() {
-            realtime.directory.listen(self).await;
+        let connection: Weak<Self> = Arc::downgrade(self);
+        let registration = realtime.core.connections.register(&principal, connection);
+        // This is the only code that sets the cell, so setting it cannot fail.
+        let _ = self.registration.set(registration);
+
+        if !realtime.context.cluster.is_alone() {
+            realtime.directory.listen(self.clone()).await;
         }
     }
 
-    #[must_use]
-    pub fn app(&self) -> AppId {
-        self.grant.key.app
+    fn subscriber(self: &Arc<Self>) -> ChannelSubscriber<'_> {
+        ChannelSubscriber {
+            services: &self.realtime.subscription_services,
+            peer: self.clone(),
+            table: &self.subscriptions,
+            meter: &self.meter,
+            bridge: self.bridge.as_deref(),
+        }
+    }
+
+    fn questions(self: &Arc<Self>) -> QuestionHandler {
+        QuestionHandler {
+            interventions: self.realtime.interventions.clone(),
+            peer: self.clone(),
+        }
+    }
+
+    fn delivery_claims(&self) -> DeliveryClaims<'_> {
+        DeliveryClaims {
+            queues: &self.realtime.core.queues,
+            workers: self.subscriptions.lock().group_workers(),
+        }
     }
 
     /// Handles one incoming frame.
-    pub fn receive(self: &Arc<Self>, text: &str) {
-        if self.is_over.load(Ordering::Relaxed) {
+    fn receive(self: &Arc<Self>, text: &str) {
+        let socket = &self.socket;
+        if !socket.is_open() {
             return;
         }
 
-        let now_ms = self.realtime.context.environment.monotonic_ms();
-        let Request { id, asked } =
-            request::read(text, self.realtime.context.limits.json_depth_max);
-        let is_free = match &asked {
-            Ok(ClientRequest::Settle(delivery, _)) => self.is_free_answer(*delivery),
-            Ok(ClientRequest::Answer { .. }) => self.take_free_reply(),
-            _ => false,
-        };
-        if !is_free && self.bucket.lock().take(self.rate, 1, now_ms).is_err() {
-            self.close(
+        let now_ms = socket.context.environment.monotonic_ms();
+        let Request { id, asked: parsed } =
+            request::read(text, socket.context.limits.json_depth_max);
+        let is_exempt = parsed
+            .as_ref()
+            .is_ok_and(|request| self.take_rate_exemption(request));
+        if !is_exempt && !socket.admit_frame(now_ms) {
+            socket.close(
                 CloseCode::TooManyMessages,
                 "too many messages per second. Send fewer, or ask the app's owner to raise the limit",
             );
             return;
         }
 
-        let id = id.map(RawValue::get);
-        let (kind, done) = match asked {
-            Ok(ClientRequest::Ping) => {
-                self.write(frame::PONG);
-                ("ping", Ok(()))
-            }
-            Ok(ClientRequest::Subscribe {
-                channel,
-                with_metadata,
-                wishes,
-            }) => (
-                "subscribe",
-                self.subscribe(channel.into(), with_metadata, wishes, id),
+        let request_id = id.map(RawValue::get);
+        let (kind, result) = match parsed {
+            Ok(request) => (
+                metric_label(&request),
+                self.handle_request(request, request_id),
             ),
-            Ok(ClientRequest::Unsubscribe { channel }) => {
-                self.unsubscribe(&channel);
-                self.acknowledge(id);
-                ("unsubscribe", Ok(()))
-            }
-            Ok(ClientRequest::Publish { channel, data, key }) => (
-                "publish",
-                self.publish(&channel, &Json::from_raw(data), key.as_deref(), id),
-            ),
-            Ok(ClientRequest::Ask(question)) => ("intervention", self.ask_person(*question, id)),
-            Ok(ClientRequest::Look(question)) => {
-                self.look_at_question(question, id);
-                ("intervention", Ok(()))
-            }
-            Ok(ClientRequest::Answer {
-                id: question,
-                answer,
-            }) => {
-                self.answer_question(question, Json::from_raw(answer), id);
-                ("intervention_reply", Ok(()))
-            }
-            Ok(ClientRequest::Settle(delivery, act)) => {
-                self.settle(delivery, act, id);
-                ("delivery", Ok(()))
-            }
-            Ok(ClientRequest::Send { to, data }) => {
-                ("send", self.send(&to, &Json::from_raw(data), id))
-            }
             Err(problem) => ("refused", Err(problem)),
         };
 
-        self.realtime
+        socket
             .context
             .metrics
             .messages_received
             .get_or_create(&[("kind", kind)])
             .inc();
-
-        if let Err(problem) = done {
-            self.refuse(problem, id);
+        if let Err(problem) = result {
+            socket.refuse(problem, request_id);
         }
     }
 
-    pub(super) fn refuse(&self, problem: Problem, request: Option<&str>) {
-        self.write(&frame::error(problem, request));
+    /// Returns whether a request is exempt from the rate limit. Responses to deliveries and to
+    /// questions are exempt, because the server decides how many of those the client receives.
+    fn take_rate_exemption(&self, request: &ClientRequest<'_>) -> bool {
+        match request {
+            ClientRequest::Settle(delivery, _) => {
+                self.delivery_claims().renew(*delivery).is_some()
+                    || self.subscriptions.lock().count_late_ack()
+            }
+            ClientRequest::Answer { .. } => self.socket.take_free_reply(),
+            _ => false,
+        }
     }
 
-    fn outgoing<'a>(&'a self, data: &'a Json) -> PeerMessage<'a> {
+    fn handle_request(
+        self: &Arc<Self>,
+        request: ClientRequest<'_>,
+        request_id: Option<&str>,
+    ) -> Result<(), Problem> {
+        match request {
+            ClientRequest::Ping => self.socket.write(frame::PONG),
+            ClientRequest::Subscribe {
+                channel,
+                with_metadata,
+                wishes: options,
+            } => {
+                self.subscribe(channel.into(), with_metadata, options, request_id)?;
+            }
+            ClientRequest::Unsubscribe { channel } => {
+                self.subscriber().unsubscribe(&channel);
+                self.socket.acknowledge(request_id);
+            }
+            ClientRequest::Publish { channel, data, key } => {
+                self.publish(&channel, &Json::from_raw(data), key.as_deref(), request_id)?;
+            }
+            ClientRequest::Send { to, data } => {
+                self.send_direct(&to, &Json::from_raw(data), request_id)?
+            }
+            ClientRequest::Ask(question) => self.questions().ask(*question, request_id)?,
+            ClientRequest::Look(question_id) => self.questions().get(question_id, request_id),
+            ClientRequest::Answer { id, answer } => {
+                self.questions()
+                    .answer(id, Json::from_raw(answer), request_id);
+            }
+            ClientRequest::Settle(delivery, action) => {
+                self.delivery_claims()
+                    .apply(self.clone(), delivery, action, request_id);
+            }
+        }
+
+        Ok(())
+    }
+
+    fn subscribe(
+        self: &Arc<Self>,
+        name: SmolStr,
+        with_metadata: bool,
+        options: SubscribeOptions,
+        request_id: Option<&str>,
+    ) -> Result<(), Problem> {
+        let pending = self
+            .subscriber()
+            .begin(name, with_metadata, options, request_id)?;
+
+        // The rest runs in its own task, because it waits for other nodes and for the store.
+        if let Some(pending) = pending {
+            let peer = self.clone();
+            span::spawn(async move { peer.subscriber().complete(pending).await });
+        }
+        Ok(())
+    }
+
+    fn outgoing_message<'a>(&'a self, data: &'a Json) -> PeerMessage<'a> {
         PeerMessage {
-            by: self.id,
-            from: &self.grant.peer,
-            metadata: self.grant.metadata(),
+            by: self.socket.id,
+            from: &self.socket.grant.peer,
+            metadata: self.socket.grant.metadata(),
             data,
         }
     }
 
-    /// Publishes and replies. On a channel with history, the reply waits until the message is
-    /// stored.
+    /// Publishes a message and replies. On a channel with history, the reply waits until the
+    /// message is stored.
     fn publish(
-        &self,
+        self: &Arc<Self>,
         name: &str,
         data: &Json,
-        key: Option<&str>,
-        request: Option<&str>,
+        idempotency_key: Option<&str>,
+        request_id: Option<&str>,
     ) -> Result<(), Problem> {
+        let grant = &self.socket.grant;
         let (channel, _) = self.meter.resolve(name)?;
-        if let Some((_, topic)) = self.topic_of(channel)? {
-            self.grant.may_on(Action::Publish, channel)?;
+        if let Some(topic) = bridged_topic(&**self, &self.meter, channel)? {
+            grant.may_on(Action::Publish, channel)?;
             self.meter.check()?;
-            return self.emit_chunk(&topic, data, key, request);
+            let bridge = self.bridge.as_ref().ok_or(Problem::ChannelNotAuthorized)?;
+            return bridge.emit_chunk(&topic.name, data, idempotency_key, request_id);
         }
 
-        let later = || {
-            let peer = self.myself.clone();
-            let request = request.map(Box::<str>::from);
-            move |outcome: Outcome| match (peer.upgrade(), outcome, request.as_deref()) {
-                (Some(peer), Ok(Some(stored)), Some(request)) => {
-                    let ack = frame::published(request, &stored.kept());
-                    // Batched with the connection's other output.
-                    peer.sink.write_soon(|out| out.extend_from_slice(&ack));
+        let make_callback = || {
+            let peer = Arc::downgrade(self);
+            let request_id = request_id.map(Box::<str>::from);
+            move |result: Outcome| {
+                if let Some(peer) = peer.upgrade() {
+                    peer.reply_to_publish(result, request_id.as_deref());
                 }
-                (Some(peer), Ok(_), request) => peer.acknowledge(request),
-                (Some(peer), Err(problem), request) => peer.refuse(problem, request),
-                (None, ..) => {}
             }
         };
-
         let publish = Publish {
-            grant: &self.grant,
+            grant,
             name,
-            message: self.outgoing(data),
-            key,
+            message: self.outgoing_message(data),
+            key: idempotency_key,
         };
-        if self
+
+        let is_published = self
             .realtime
             .publisher
-            .publish(&self.meter, publish, later)?
-        {
-            self.acknowledge(request);
+            .publish(&self.meter, publish, make_callback)?;
+        if is_published {
+            self.socket.acknowledge(request_id);
         }
-
         Ok(())
     }
 
-    fn send(&self, to: &str, data: &Json, request: Option<&str>) -> Result<(), Problem> {
-        self.grant.may(Action::Send)?;
+    fn reply_to_publish(&self, result: Outcome, request_id: Option<&str>) {
+        match (result, request_id) {
+            (Ok(Some(stored)), Some(request_id)) => {
+                let ack = frame::published(request_id, &stored.kept());
+                // This is written together with the connection's other output.
+                self.socket
+                    .sink
+                    .write_soon(|out| out.extend_from_slice(&ack));
+            }
+            (Ok(_), _) => self.socket.acknowledge(request_id),
+            (Err(problem), _) => self.socket.refuse(problem, request_id),
+        }
+    }
+
+    /// Sends a direct message to every connection of the peer `to`.
+    fn send_direct(&self, to: &str, data: &Json, request_id: Option<&str>) -> Result<(), Problem> {
+        self.socket.grant.may(Action::Send)?;
         self.meter.check()?;
-        let message = self.outgoing(data).encode(None);
-        let message = request
-            .map(|request| frame::with_request(&message, request))
-            .unwrap_or(message);
-        if self.realtime.directory.send(self.app(), to, &message) {
+
+        let mut message = self.outgoing_message(data).encode(None);
+        if let Some(request_id) = request_id {
+            message = frame::with_request(&message, request_id);
+        }
+
+        let is_connected = self
+            .realtime
+            .directory
+            .send(self.socket.app(), to, &message);
+        if is_connected {
             self.meter.count();
-            self.acknowledge(request);
-        } else {
-            // The recipient may be an agent that is offline or uses another protocol.
-            let agent = agent_of(to)
-                .filter(|_| self.meter.is_bound())
-                .ok_or(Problem::PeerNotFound)?;
-            self.write_to_agent(agent, data, request)?;
+            self.socket.acknowledge(request_id);
+            return Ok(());
         }
 
-        Ok(())
-    }
-
-    /// Sends an ack if the request had a `requestId`.
-    pub(super) fn acknowledge(&self, request: Option<&str>) {
-        if let Some(request) = request {
-            self.write(&frame::ack(request));
+        // The recipient may be an agent that is offline or uses another protocol.
+        match (agent_of(to), &self.bridge) {
+            (Some(agent), Some(bridge)) if self.meter.is_bound() => {
+                bridge.send_to_agent(agent, data, request_id)
+            }
+            _ => Err(Problem::PeerNotFound),
         }
     }
 
-    pub(super) fn write(&self, text: &[u8]) {
-        self.sink.write(Class::Control, &[encoder::text(text)]);
-    }
+    /// Ends the subscriptions and stores their positions, so that they can resume after a
+    /// reconnect. Then calls `close`. Does nothing if the connection is already closing.
+    fn save_positions_then(&self, close: impl FnOnce(&PeerSocket) + Send + 'static) {
+        // The handle keeps the connection registered, and a shutdown waiting, until the save ends.
+        let Some(peer) = self.realtime.directory.get(&self.socket) else {
+            return;
+        };
+        if !self.socket.stop_reading() {
+            return;
+        }
 
-    /// Writes a direct message, after any pending member list that introduces its sender.
-    pub(super) fn write_direct(&self, frame: &Bytes) {
-        // Under the lock, so that nothing overtakes held frames.
-        let mut channels = self.channels.lock();
-        channels
-            .hold(frame)
-            .iter()
-            .for_each(|frame| self.broadcast(frame));
-    }
+        let mut last_seqs = self.subscriptions.lock().leave_rooms_with_history();
+        if let Some(bridge) = &self.bridge {
+            last_seqs.extend(bridge.leave_streams());
+        }
 
-    /// Closes the connection because its token is about to expire.
-    pub(super) fn expire(&self) {
-        self.save_positions(|peer| {
-            peer.close(
-                CloseCode::TokenExpired,
-                "the token is about to expire. Reconnect with a new token",
-            )
-        });
+        let positions = &self.realtime.subscription_services.positions;
+        positions.save(self.socket.id, last_seqs, move || close(peer.socket()));
     }
+}
 
-    /// Stops reading frames. Returns `false` if the connection was closing already.
-    pub(super) fn stop_reading(&self) -> bool {
-        !self.is_over.swap(true, Ordering::Relaxed)
-    }
-
-    /// `false` once the connection is closing.
-    pub(super) fn is_there(&self) -> bool {
-        !self.is_over.load(Ordering::Relaxed)
+fn metric_label(request: &ClientRequest<'_>) -> &'static str {
+    match request {
+        ClientRequest::Ping => "ping",
+        ClientRequest::Subscribe { .. } => "subscribe",
+        ClientRequest::Unsubscribe { .. } => "unsubscribe",
+        ClientRequest::Publish { .. } => "publish",
+        ClientRequest::Send { .. } => "send",
+        ClientRequest::Ask(_) | ClientRequest::Look(_) => "intervention",
+        ClientRequest::Answer { .. } => "intervention_reply",
+        ClientRequest::Settle(..) => "delivery",
     }
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.realtime.context.metrics.sockets.dec();
+        self.socket.context.metrics.sockets.dec();
+    }
+}
+
+impl PeerHandle for Peer {
+    fn socket(&self) -> &PeerSocket {
+        &self.socket
+    }
+
+    fn agent(&self) -> Option<AgentId> {
+        self.bridge.as_ref()?.agent()
+    }
+
+    fn match_patterns(&self, channel: &str) -> Option<bool> {
+        self.subscriptions.lock().match_patterns(channel)
+    }
+}
+
+impl ExpiringConnection for Peer {
+    fn expire(&self) {
+        self.save_positions_then(|socket| {
+            socket.close(
+                CloseCode::TokenExpired,
+                "the token is about to expire. Reconnect with a new token",
+            );
+        });
     }
 }
 
 impl Connection for Peer {
     fn describe(&self) -> Description {
-        let topics = self
-            .channels
-            .lock()
-            .list
-            .iter()
-            .map(|subscribed| subscribed.name.to_string())
-            .collect();
-
+        let topics = self.subscriptions.lock().names();
         Description {
             protocol: "v1",
-            app: Some(self.app()),
-            peer: Some(self.grant.peer.to_string()),
+            app: Some(self.socket.app()),
+            peer: Some(self.socket.grant.peer.to_string()),
             topics,
-            queued_bytes: self.sink.queued_bytes(),
+            queued_bytes: self.socket.sink.queued_bytes(),
         }
     }
 
-    /// Avoids `end`, which would tell the client that its token is invalid.
+    /// This does not call `end`, which would tell the client that its token is invalid.
     fn disconnect(&self, reason: &str) {
         let reason = reason.to_owned();
-        self.save_positions(move |peer| peer.close(CloseCode::Disconnected, &reason));
+        self.save_positions_then(move |socket| socket.close(CloseCode::Disconnected, &reason));
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
         match code {
-            CloseCode::Restart => self.save_positions(|peer| {
-                peer.write(&frame::going_away(RETRY_AFTER_MS));
-                peer.close(CloseCode::Disconnected, "the node is shutting down");
+            CloseCode::Restart => self.save_positions_then(|socket| {
+                socket.write(&frame::going_away(RETRY_AFTER_MS));
+                socket.close(CloseCode::Disconnected, "the node is shutting down");
             }),
-            // The credential ended during registration, or too many others did to tell. Clients
-            // reconnect after this code and authenticate again.
-            CloseCode::Disconnected if self.registered.get().is_none() => self.close(code, reason),
-            CloseCode::Disconnected => self.close(CloseCode::InvalidToken, reason),
-            other => self.close(other, reason),
+            // During registration, the registry may only suspect that the credential was revoked.
+            // This close code makes the client reconnect and authenticate again.
+            CloseCode::Disconnected if self.registration.get().is_none() => {
+                self.socket.close(code, reason)
+            }
+            CloseCode::Disconnected => self.socket.close(CloseCode::InvalidToken, reason),
+            other => self.socket.close(other, reason),
         }
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if self.life.is_idle(
-            &self.sink,
-            now_ms,
-            self.realtime.context.limits.socket_idle_timeout_ms,
-        ) {
-            self.close(CloseCode::ProtocolError, "idle timeout");
+        let socket = &self.socket;
+        let timeout_ms = socket.context.limits.socket_idle_timeout_ms;
+        if socket.liveness.is_idle(&socket.sink, now_ms, timeout_ms) {
+            socket.close(CloseCode::ProtocolError, "idle timeout");
         }
     }
 
@@ -425,29 +507,34 @@ impl Connection for Peer {
 
 impl SocketHandler for Peer {
     fn sink(&self) -> &Arc<Sink> {
-        &self.sink
+        &self.socket.sink
     }
 
     fn life(&self) -> &PeerLiveness {
-        &self.life
+        &self.socket.liveness
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
         DecoderLimits {
             message_bytes_max: FRAME_BYTES_MAX,
-            fragments_max: self.realtime.context.limits.message_fragments_max,
+            fragments_max: self.socket.context.limits.message_fragments_max,
         }
     }
 
-    /// Backpressure: `false` while the outbound backlog exceeds its limit.
+    /// Reading pauses while too much output is waiting for the client.
     fn may_read(&self) -> bool {
-        self.sink.backlog() <= self.realtime.context.limits.outbound_queue_bytes_max
+        self.socket.sink.backlog() <= self.socket.context.limits.outbound_queue_bytes_max
     }
 
     fn heard(&self) {
-        self.life
-            .heard(self.realtime.context.environment.monotonic_ms());
-        self.inner_sockets().for_each(|socket| socket.heard());
+        let now_ms = self.socket.context.environment.monotonic_ms();
+        self.socket.liveness.heard(now_ms);
+
+        if let Some(bridge) = &self.bridge {
+            for socket in bridge.sockets() {
+                socket.heard();
+            }
+        }
     }
 
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
@@ -455,34 +542,44 @@ impl SocketHandler for Peer {
         Ok(())
     }
 
-    /// Some clients send JSON as bytes.
+    /// Some clients send JSON in binary frames.
     fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
         self.receive(std::str::from_utf8(data).unwrap_or_default());
         Ok(())
     }
 
     fn close(&self, code: CloseCode, reason: &str) {
-        self.is_over.store(true, Ordering::Relaxed);
-        self.sink.close(code, reason);
+        self.socket.close(code, reason);
     }
 
     fn finish(&self) {
-        self.realtime
-            .context
-            .metrics
-            .count_close(self.sink.close_code());
-        self.is_over.store(true, Ordering::Relaxed);
-        self.sink.kill();
+        let socket = &self.socket;
+        socket.context.metrics.count_close(socket.sink.close_code());
+        socket.stop_reading();
+        socket.sink.kill();
 
-        let realtime = &self.realtime;
-        realtime.directory.remove(self);
-        realtime.expiries.remove(self);
-        for socket in self.inner_sockets() {
-            socket.finish();
+        self.realtime.directory.remove(socket);
+        self.realtime.expiries.remove(socket);
+        if let Some(bridge) = &self.bridge {
+            for phoenix_socket in bridge.sockets() {
+                phoenix_socket.finish();
+            }
         }
 
-        let channels = self.channels.lock().end();
-        // Dropped outside the lock.
-        drop(channels);
+        socket.discard_deferred_messages();
+        let subscriptions = self.subscriptions.lock().take_all();
+        // Dropping the subscriptions leaves their rooms, which must happen outside the lock.
+        drop(subscriptions);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With the two counters of its `Arc`, a connection fills one 320-byte allocation.
+    #[test]
+    fn an_idle_connection_stays_small() {
+        assert!(size_of::<Peer>() <= 304, "{}", size_of::<Peer>());
     }
 }

@@ -1,9 +1,10 @@
-//! Publishes to a channel, for sockets and REST alike: authorises, measures, delivers and charges.
+//! Publishes a message to a channel, for both WebSocket and REST clients. It checks permissions and
+//! limits, delivers the message, and counts it against the app's monthly quota.
 
 use std::sync::Arc;
 
 use muster_protocol::base::idempotency::hash;
-use muster_protocol::base::ids::{AppId, MessageId};
+use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::topic_of;
@@ -15,24 +16,22 @@ use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{check_data, check_key};
 use tokio::sync::oneshot;
 
-use super::MESSAGE;
-use super::groups::Groups;
+use super::fanout::Fanout;
 use super::history::HistoryWriter;
-use super::patterns::Patterns;
-use super::rooms::{Rooms, channel_topic};
+use super::rooms::Rooms;
 use super::usage::{Features, Meter};
 use crate::context::quotas::Quotas;
 use crate::ports::environment::Environment;
 use crate::ports::store::storage::ROW_BYTES;
-use crate::pubsub::PubSub;
 use crate::queues::Queues;
 
-/// How a publish ended; with the message's place if its channel has history.
+/// The result of publishing. If the channel has history, a success includes the message's id and
+/// seq.
 pub type Outcome = Result<Option<Stored>, Problem>;
 
 #[derive(Clone, Copy)]
 pub struct PeerMessage<'a> {
-    /// The sending connection's id, or 0 if there is none.
+    /// The id of the sending connection, or 0 for a REST request.
     pub by: u64,
     pub from: &'a str,
     /// The sender's metadata.
@@ -41,17 +40,18 @@ pub struct PeerMessage<'a> {
 }
 
 impl PeerMessage<'_> {
-    /// The form in which it travels and is stored. Only pattern subscribers need the `channel`.
+    /// Encodes the message in the format that is sent between nodes and stored. Only pattern
+    /// subscribers need the `channel`.
     pub(super) fn encode(&self, channel: Option<&str>) -> Json {
         say(self.by, self.from, self.metadata, self.data, channel)
     }
 }
 
-/// What a peer or a backend publishes.
+/// A request from a peer or a backend to publish a message.
 #[derive(Clone, Copy)]
 pub struct Publish<'a> {
     pub grant: &'a Grant,
-    /// The channel, with or without the options of a subscription.
+    /// The channel name, which may include subscription options such as `?group=a`.
     pub name: &'a str,
     pub message: PeerMessage<'a>,
     /// The idempotency key.
@@ -68,9 +68,11 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes on all nodes, in order per caller. Returns `true` if that is done. Otherwise the
-    /// store is involved, and the callback that `later` builds gets the outcome. Only a new message
-    /// counts against the app's quota.
+    /// Publishes a message on all nodes. The messages of one caller keep their order.
+    ///
+    /// Returns `true` if the message was published immediately. Returns `false` if it has to be
+    /// stored first; the callback that `make_callback` builds then receives the result. A duplicate
+    /// does not count against the app's quota.
     pub(super) fn publish<F: FnOnce(Outcome) + Send + 'static>(
         &self,
         meter: &Arc<Meter>,
@@ -80,7 +82,7 @@ impl Publisher {
             message,
             key,
         }: Publish<'_>,
-        later: impl FnOnce() -> F,
+        make_callback: impl FnOnce() -> F,
     ) -> Result<bool, Problem> {
         check_channel(name)?;
         let app = grant.key.app;
@@ -93,36 +95,47 @@ impl Publisher {
         check_data(message.data.as_str())?;
         key.map(check_key).transpose()?;
         meter.check()?;
-        let later = || {
+
+        let make_charging_callback = || {
             let reservation = meter.reserve();
-            let answer = later();
+            let callback = make_callback();
             move |outcome: Outcome| {
                 if matches!(outcome, Ok(None | Some(Stored::New(_)))) {
                     reservation.charge();
                 }
-                answer(outcome);
+                callback(outcome);
             }
         };
 
-        let Features { history, groups } = meter.features(channel);
+        let Features {
+            history,
+            groups: has_groups,
+        } = meter.features(channel);
         if key.is_some() && history.is_none() {
             return Err(Problem::NotEnabled);
         }
 
         let encoded = message.encode(None);
-        let copies = if groups {
+
+        // Groups whose members acknowledge each message get a copy in their work queue.
+        let group_copies = if has_groups {
             self.queues
                 .groups
                 .copies(app, channel, || encoded.clone())?
         } else {
             Vec::new()
         };
-        if let rows @ 1.. = copies.len() + usize::from(history.is_some()) {
-            meter.admit(&self.quotas, rows * (ROW_BYTES + encoded.as_bytes().len()))?;
+
+        let stored_rows = group_copies.len() + usize::from(history.is_some());
+        if stored_rows > 0 {
+            meter.admit(
+                &self.quotas,
+                stored_rows * (ROW_BYTES + encoded.as_bytes().len()),
+            )?;
         }
 
         if let Some(retention) = history {
-            let answer = later();
+            let callback = make_charging_callback();
             let now = self.environment.now();
             let publication = Publication {
                 app,
@@ -132,27 +145,27 @@ impl Publisher {
                 now,
                 key: key.map(|key| hash(&[key.as_bytes()])),
                 said: encoded,
-                copies,
+                copies: group_copies,
             };
 
             self.history
-                .store(publication, channel.into(), groups, |stored| {
-                    answer(stored.map(Some))
+                .store(publication, channel.into(), has_groups, |stored| {
+                    callback(stored.map(Some))
                 })?;
             return Ok(false);
         }
 
-        self.fanout.send(app, channel, groups, encoded, || {
+        self.fanout.send(app, channel, has_groups, encoded, || {
             message.encode(Some(channel))
         });
-        if copies.is_empty() {
+        if group_copies.is_empty() {
             meter.count();
             return Ok(true);
         }
 
-        let answer = later();
-        self.queues.groups.queue(app, copies, move |queued| {
-            answer(queued.map(|()| None).or(Err(Problem::BackendError)))
+        let callback = make_charging_callback();
+        self.queues.groups.queue(app, group_copies, move |queued| {
+            callback(queued.map(|()| None).or(Err(Problem::BackendError)))
         });
         Ok(false)
     }
@@ -166,11 +179,13 @@ impl Publisher {
     ) -> Result<(Option<Stored>, usize), Problem> {
         let app = publish.grant.key.app;
         let (channel, _) = meter.resolve(publish.name)?;
-        let subscribed = self.rooms.count_subscribers(app, channel);
+        let channel_subscribers = self.rooms.count_subscribers(app, channel);
+
         let (sender, outcome) = oneshot::channel();
         let is_done = self.publish(meter, publish, || {
             move |outcome| sender.send(outcome).unwrap_or_default()
         })?;
+
         let stored = if is_done {
             None
         } else {
@@ -179,39 +194,11 @@ impl Publisher {
 
         let is_new = matches!(stored, None | Some(Stored::New(_)));
         let patterns = &self.fanout.patterns;
-        Ok((
-            stored,
-            if is_new {
-                subscribed + patterns.count_subscribers(app, channel).await
-            } else {
-                0
-            },
-        ))
-    }
-}
-
-/// Sends an accepted message to pattern subscribers, groups and channel subscribers.
-pub(super) struct Fanout {
-    pub pubsub: Arc<PubSub>,
-    pub patterns: Arc<Patterns>,
-    pub groups: Groups,
-}
-
-impl Fanout {
-    /// `named` encodes the message with its channel's name.
-    pub fn send(
-        &self,
-        app: AppId,
-        channel: &str,
-        groups: bool,
-        message: Json,
-        named: impl FnOnce() -> Json,
-    ) {
-        self.patterns.publish(app, named);
-        let topic = channel_topic(app, channel);
-        if groups {
-            self.groups.publish(&topic, &message);
-        }
-        self.pubsub.publish(&topic, MESSAGE, message);
+        let recipients = if is_new {
+            channel_subscribers + patterns.count_subscribers(app, channel).await
+        } else {
+            0
+        };
+        Ok((stored, recipients))
     }
 }

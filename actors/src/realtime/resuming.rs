@@ -1,9 +1,10 @@
-//! Continues subscriptions across a close that the server chose: a token's expiry, a drain, an
-//! operator's disconnect.
+//! Lets subscriptions resume after the server has closed their connection, which it does when a
+//! token expires, when the node shuts down, and when an operator disconnects the client.
 //!
-//! The official SDKs repeat a subscription word for word, without a seq. So the node stores the
-//! position of each before it closes the connection, and the first equal subscription of the same
-//! peer, on any node, takes it over.
+//! After reconnecting, the official SDKs repeat the original subscription request, without the
+//! sequence number (seq) of the last message that they received. The node therefore stores that seq
+//! before it closes the connection. The first identical request from the same peer, on any node,
+//! continues from there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,100 +12,134 @@ use std::time::Duration;
 use muster_protocol::base::idempotency::id_of;
 use muster_protocol::realtime::namespace::Start;
 
-use super::peer::Peer;
+use super::socket::PeerSocket;
 use crate::context::Context;
 use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
 use crate::runtime;
-use crate::runtime::group_commit::{Commit, Weight};
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
 use crate::runtime::reply::Reply;
 
-/// How long a position waits for its peer.
-const LIFETIME_MS: i64 = 60_000;
-/// How long a close waits for the store.
-const SAVE_WITHIN: Duration = Duration::from_secs(1);
-/// Positions per transaction.
-const BATCH_MAX: usize = 1_000;
+/// How long a saved position is valid.
+const POSITION_TTL_MS: i64 = 60_000;
+/// How long closing a connection may wait for the store.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const POSITIONS_PER_TRANSACTION: usize = 1_000;
 
-impl Peer {
-    pub(super) fn subscription_key(&self, name: &str, from: Option<Start>) -> SubscriptionKey {
-        let from = match from {
-            None => String::new(),
-            Some(Start::Since(seq)) => format!("since={seq}"),
-            Some(Start::Last(count)) => format!("last={count}"),
-        };
-        id_of(&[
-            self.app().as_bytes(),
-            self.grant.peer.as_bytes(),
-            name.as_bytes(),
-            from.as_bytes(),
-        ])
+/// Returns a key that is the same for identical subscription requests from one peer.
+pub(super) fn subscription_key(
+    socket: &PeerSocket,
+    name: &str,
+    from: Option<Start>,
+) -> SubscriptionKey {
+    let from = match from {
+        None => String::new(),
+        Some(Start::Since(seq)) => format!("since={seq}"),
+        Some(Start::Last(count)) => format!("last={count}"),
+    };
+
+    id_of(&[
+        socket.app().as_bytes(),
+        socket.grant.peer.as_bytes(),
+        name.as_bytes(),
+        from.as_bytes(),
+    ])
+}
+
+/// Saves and restores the positions at which subscriptions stopped.
+pub(super) struct ResumePositions {
+    context: Arc<Context>,
+    writes: Queue<PositionWrite>,
+}
+
+impl ResumePositions {
+    pub fn new(context: &Arc<Context>) -> Self {
+        let writer = PositionWriter(context.clone());
+        Self {
+            context: context.clone(),
+            writes: group_commit::start(writer, Bounds::NONE, &context.metrics),
+        }
     }
 
-    /// A subscription's start: where an equal subscription stopped, or else `from`.
-    pub(super) async fn start_of(
+    /// Returns where a subscription starts: at the saved position of an identical subscription, or
+    /// else at `from`. A saved position is used only once.
+    pub async fn take_start(
         &self,
+        socket: &PeerSocket,
         name: &str,
         from: Option<Start>,
     ) -> StoreResult<Option<Start>> {
-        let context = &self.realtime.context;
-        let saved = context
-            .store
-            .take_position(self.subscription_key(name, from), context.environment.now())
-            .await?;
-        Ok(saved.map(Start::Since).or(from))
+        let key = subscription_key(socket, name, from);
+        let now = self.context.environment.now();
+        let saved_seq = self.context.store.take_position(key, now).await?;
+        Ok(saved_seq.map(Start::Since).or(from))
     }
 
-    /// Ends the connection's subscriptions, stores their positions, and then calls `close`.
-    pub(super) fn save_positions(&self, close: impl FnOnce(&Self) + Send + 'static) {
-        let Some(peer) = self.myself.upgrade().filter(|_| self.stop_reading()) else {
-            return;
-        };
+    /// Stores the last seq of each of a connection's subscriptions, and then calls `on_saved`. It
+    /// is also called if the store fails or is too slow.
+    pub fn save(
+        &self,
+        connection_id: u64,
+        last_seqs: Vec<(SubscriptionKey, u64)>,
+        on_saved: impl FnOnce() + Send + 'static,
+    ) {
+        if last_seqs.is_empty() {
+            return on_saved();
+        }
 
-        let ends_at = self.realtime.context.environment.now().plus_ms(LIFETIME_MS);
-        let positions = self.leave_rooms().into_iter().chain(self.leave_streams());
-        let positions: Vec<_> = positions
+        let ends_at = self.context.environment.now().plus_ms(POSITION_TTL_MS);
+        let positions = last_seqs
+            .into_iter()
             .map(|(key, seq)| SavedPosition {
                 key,
-                connection: self.id,
+                connection: connection_id,
                 seq,
                 ends_at,
             })
             .collect();
 
-        if positions.is_empty() {
-            return close(self);
-        }
-
         let (reply, saved) = Reply::channel();
-        let _unbounded = self
-            .realtime
-            .positions
-            .try_submit(Weight::row(0), (positions, reply));
+        // The queue has no bounds, so submitting cannot fail.
+        let _ = self
+            .writes
+            .try_submit(Weight::row(0), PositionWrite { positions, reply });
         runtime::spawn(async move {
-            let _late = tokio::time::timeout(SAVE_WITHIN, saved).await;
-            close(&peer);
+            let _ = tokio::time::timeout(SAVE_TIMEOUT, saved).await;
+            on_saved();
         });
     }
 }
 
-pub(super) type Positions = (Vec<SavedPosition>, Reply<()>);
+/// The positions of one connection.
+struct PositionWrite {
+    positions: Vec<SavedPosition>,
+    reply: Reply<()>,
+}
 
-/// Stores where subscriptions stopped. A drain closes all connections at once, so they share
-/// transactions.
-pub(super) struct PositionWriter(pub Arc<Context>);
+/// Writes positions in shared transactions, because a node that shuts down closes many connections
+/// at once.
+struct PositionWriter(Arc<Context>);
 
 impl Commit for PositionWriter {
     const NAME: &'static str = "subscription_positions";
-    type Write = Positions;
+    type Write = PositionWrite;
 
-    async fn commit(&self, batch: Vec<Positions>) {
-        let (positions, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        for positions in positions.concat().chunks(BATCH_MAX) {
-            if let Err(error) = self.0.store.save_positions(positions.to_vec()).await {
+    async fn commit(&self, writes: Vec<PositionWrite>) {
+        let mut positions = Vec::new();
+        let mut replies = Vec::new();
+        for write in writes {
+            positions.extend(write.positions);
+            replies.push(write.reply);
+        }
+
+        for chunk in positions.chunks(POSITIONS_PER_TRANSACTION) {
+            if let Err(error) = self.0.store.save_positions(chunk.to_vec()).await {
                 tracing::warn!(%error, "cannot save the read positions of realtime subscribers. These \
                     subscribers will not resume where they stopped");
             }
         }
-        replies.into_iter().for_each(|reply| reply.send(Ok(())));
+
+        for reply in replies {
+            reply.send(Ok(()));
+        }
     }
 }

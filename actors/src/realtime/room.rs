@@ -1,12 +1,15 @@
-//! A channel's subscribers on this node. Messages and presence changes are encoded once for all of
-//! them.
+//! A room is the set of a channel's subscribers on this node. Messages and presence changes are
+//! encoded once for all of them.
 //!
-//! Members are tracked in presence once anybody could see them there. In a cluster that is at once:
-//! a subscriber on any node may ask for the member list. A lone node knows from its rooms who is in
-//! a channel, and tracks nobody until a member with the `presence` action enters. That spares the
-//! audience of a broadcast the memory of an entry each.
+//! Members are added to presence only once somebody could see them there. In a cluster that is
+//! immediately, because a subscriber on any node may ask for the member list. A single node can
+//! list the members from its rooms, so it adds nobody until a member with the `presence` permission
+//! joins. This saves one presence entry per subscriber on channels that only broadcast.
+
+mod history_delivery;
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Weak};
 
 use bytes::Bytes;
@@ -22,39 +25,96 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
-use super::member::{Member, State, WAITING_BYTES_MAX};
+use super::member::{Member, MissedPresence, State, WAITING_BYTES_MAX, total_bytes};
 use super::replay::Replay;
-use super::rooms::Rooms;
+use super::socket::PeerHandle;
+use crate::context::Context;
 use crate::egress::{Class, Outcome, Roster, Sink, batch};
-use crate::presence::{Observer, Observing, PublicMeta};
+use crate::presence::{Observer, Observing, Presence, PublicMeta};
 use crate::pubsub::{Listener, Subscription};
+
+/// The rooms of this node, and the services that they share. A room removes itself when it is
+/// dropped.
+pub(super) struct RoomRegistry {
+    context: Arc<Context>,
+    presence: Arc<Presence>,
+    by_topic: Mutex<HashMap<SmolStr, Weak<Room>>>,
+}
+
+impl RoomRegistry {
+    pub fn new(context: Arc<Context>, presence: Arc<Presence>) -> Self {
+        Self {
+            context,
+            presence,
+            by_topic: Mutex::default(),
+        }
+    }
+
+    pub fn get(&self, topic: &str) -> Option<Arc<Room>> {
+        self.by_topic.lock().get(topic).and_then(Weak::upgrade)
+    }
+
+    pub fn get_or_create(
+        self: &Arc<Self>,
+        topic: SmolStr,
+        app: AppId,
+        channel: &SmolStr,
+    ) -> Arc<Room> {
+        let mut rooms = self.by_topic.lock();
+        if let Some(room) = rooms.get(&topic).and_then(Weak::upgrade) {
+            return room;
+        }
+
+        let room = Room::new(topic.clone(), app, channel.clone(), self.clone());
+        rooms.insert(topic, Arc::downgrade(&room));
+        room
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = Arc<Room>> + use<> {
+        // The rooms are upgraded outside the lock, because dropping a room takes the same lock.
+        let rooms: Vec<_> = self.by_topic.lock().values().cloned().collect();
+        rooms.into_iter().filter_map(|room| room.upgrade())
+    }
+
+    fn remove_dropped(&self, topic: &SmolStr) {
+        let mut rooms = self.by_topic.lock();
+        // A new room for the same topic may already have replaced the dropped room.
+        if rooms
+            .get(topic)
+            .is_some_and(|room| room.strong_count() == 0)
+        {
+            rooms.remove(topic);
+        }
+    }
+}
 
 pub(super) struct Room {
     pub(super) topic: SmolStr,
     pub(super) app: AppId,
     pub(super) channel: SmolStr,
-    pub(super) rooms: Arc<Rooms>,
-    pub(super) inner: Mutex<Inner>,
+    rooms: Arc<RoomRegistry>,
+    inner: Mutex<Inner>,
     subscription: OnceCell<Subscription>,
-    pub(super) myself: Weak<Self>,
+    myself: Weak<Self>,
 }
 
 #[derive(Default)]
-pub(super) struct Inner {
-    /// The peers in the channel, on all nodes. Empty unless `observing`.
+struct Inner {
+    /// The peers in the channel, on all nodes. It is empty unless the room observes presence.
     peers: room::Room,
-    /// From the first member that sees the others until the room ends.
-    pub observing: Option<Observing>,
-    pub members: Roster<Member>,
-    /// How many have entered.
-    pub entered: u32,
-    /// Reorder buffer, on channels with history.
-    pub order: Option<Box<InOrder<Json>>>,
-    /// Whether a task is filling a gap from the store.
-    pub is_filling: bool,
+    /// The room starts to observe presence when the first member that receives presence joins, and
+    /// never stops.
+    observing: Option<Observing>,
+    members: Roster<Member>,
+    /// The number of members that have ever joined.
+    entered: u32,
+    /// Puts the messages of a channel with history in order.
+    order: Option<Box<InOrder<Json>>>,
+    /// Whether a task is reading missed messages from the store.
+    is_filling: bool,
 }
 
-/// Subscribes for a room without keeping it alive.
+/// Passes messages and presence changes to a room without keeping the room alive.
 struct TopicListener(Weak<Room>);
 
 impl Listener for TopicListener {
@@ -79,7 +139,7 @@ impl Observer for TopicListener {
 
 impl Room {
     /// The room receives nothing until `open` is called.
-    pub fn new(topic: SmolStr, app: AppId, channel: SmolStr, rooms: Arc<Rooms>) -> Arc<Self> {
+    fn new(topic: SmolStr, app: AppId, channel: SmolStr, rooms: Arc<RoomRegistry>) -> Arc<Self> {
         Arc::new_cyclic(|myself| Self {
             topic,
             app,
@@ -91,7 +151,7 @@ impl Room {
         })
     }
 
-    /// Subscribes to the channel's publications on all nodes. Idempotent.
+    /// Subscribes to the channel's messages from all nodes. Further calls do nothing.
     pub async fn open(&self) {
         let listen = async || {
             let listener = Arc::new(TopicListener(self.myself.clone()));
@@ -105,39 +165,58 @@ impl Room {
         self.subscription.get_or_init(listen).await;
     }
 
-    /// Adds a member. It is tracked under the room's lock, so that a message published on seeing
-    /// the peer reaches it.
-    pub(super) fn admit(&self, inner: &mut Inner, mut member: Member) {
+    pub fn member_count(&self) -> usize {
+        self.inner.lock().members.len()
+    }
+
+    pub fn members_oldest_first(&self) -> Vec<Arc<dyn PeerHandle>> {
+        let mut members: Vec<_> = self
+            .inner
+            .lock()
+            .members
+            .iter()
+            .map(|member| (member.number, member.peer.clone()))
+            .collect();
+        members.sort_unstable_by_key(|(join_order, _)| *join_order);
+        members.into_iter().map(|(_, peer)| peer).collect()
+    }
+
+    /// Adds a member. The member is added to presence under the room's lock. Otherwise another peer
+    /// could see the new member and publish a message that the new member would miss.
+    fn admit(&self, state: &mut Inner, mut member: Member) {
         let track = |member: &mut Member| {
             let key = member.peer_id().clone();
-            let entry = member.peer.grant.entry();
+            let entry = member.peer.socket().grant.entry();
             member.tracked = Some(Box::new(self.rooms.presence.track(
                 self.topic.clone(),
                 key,
-                shown(entry),
+                presence_meta(entry),
             )));
         };
 
-        if member.sees_others && inner.observing.is_none() {
-            let mut untracked: Vec<_> = inner
+        if member.sees_others && state.observing.is_none() {
+            let mut untracked: Vec<_> = state
                 .members
                 .iter_mut()
                 .filter(|member| member.tracked.is_none())
                 .collect();
-            // Presence shows a peer as its oldest subscription describes it.
+            // Presence uses the entry of a peer's oldest subscription, so the order matters.
             untracked.sort_unstable_by_key(|member| member.number);
-            untracked.into_iter().for_each(track);
+            for member in untracked {
+                track(member);
+            }
+
             let observer = Arc::new(TopicListener(self.myself.clone()));
-            inner.observing = Some(self.rooms.presence.observe(self.topic.clone(), observer));
+            state.observing = Some(self.rooms.presence.observe(self.topic.clone(), observer));
         }
 
-        if inner.observing.is_some() || !self.rooms.context.cluster.is_alone() {
+        if state.observing.is_some() || !self.rooms.context.cluster.is_alone() {
             track(&mut member);
         }
 
-        inner.entered = inner.entered.wrapping_add(1);
-        member.number = inner.entered;
-        inner.members.insert(member);
+        state.entered = state.entered.wrapping_add(1);
+        member.number = state.entered;
+        state.members.insert(member);
     }
 
     /// Sets whether a subscriber receives the senders' metadata.
@@ -153,10 +232,10 @@ impl Room {
 
     /// Removes a subscriber of a channel with history, and returns the last seq that it was sent.
     pub fn leave_at(&self, id: u64) -> Option<u64> {
-        let mut inner = self.inner.lock();
-        let replayed = inner.members.get_mut(id)?.replayed();
-        inner.members.remove(id);
-        replayed.or_else(|| Some(inner.order.as_ref()?.position()))
+        let mut state = self.inner.lock();
+        let replayed = state.members.get_mut(id)?.replayed();
+        state.members.remove(id);
+        replayed.or_else(|| Some(state.order.as_ref()?.position()))
     }
 
     fn handle_published(&self, events: &[(Cow<'static, str>, Json)]) {
@@ -164,14 +243,15 @@ impl Room {
             .iter()
             .filter_map(|(_, payload)| Message::read(payload))
             .collect();
-        let mut inner = self.inner.lock();
+        let mut state = self.inner.lock();
         let Inner {
             members,
             order,
             is_filling,
             ..
-        } = &mut *inner;
+        } = &mut *state;
 
+        // Only stored messages have a seq. Others are delivered in the order of arrival.
         let Some(first) = messages.iter().find_map(|message| message.kept) else {
             return self.write_to_members(members, &messages);
         };
@@ -183,22 +263,24 @@ impl Room {
             order
         });
 
-        let mut next = Vec::new();
+        let mut deliverable = Vec::new();
         for (_, payload) in events {
             match Message::read(payload).and_then(|message| message.kept) {
-                Some(kept) => next.extend(order.hear(kept.seq, kept.ts, payload.clone(), now_ms)),
-                None => next.push(payload.clone()),
+                Some(stamp) => {
+                    deliverable.extend(order.hear(stamp.seq, stamp.ts, payload.clone(), now_ms))
+                }
+                None => deliverable.push(payload.clone()),
             }
         }
 
         if order.gap().is_some() && !std::mem::replace(is_filling, true) {
             self.fill_gaps();
         }
-        self.deliver(members, &next);
+        self.deliver(members, &deliverable);
     }
 
     /// Delivers messages that are already in order to the members.
-    pub(super) fn deliver(&self, members: &mut Roster<Member>, messages: &[Json]) {
+    fn deliver(&self, members: &mut Roster<Member>, messages: &[Json]) {
         let messages: Vec<_> = messages.iter().filter_map(Message::read).collect();
         self.write_to_members(members, &messages);
     }
@@ -208,18 +290,23 @@ impl Room {
             return;
         }
 
+        // The range is `None` if any of the messages is not stored, since `None` is the minimum.
         let seqs = || {
             messages
                 .iter()
-                .map(|message| message.kept.map(|kept| kept.seq))
+                .map(|message| message.kept.map(|stamp| stamp.seq))
         };
-        let kept = seqs().min().flatten().zip(seqs().max().flatten());
-        let kept = kept.map(|(first, last)| Replay {
-            behind: first - 1,
-            up_to: last,
-        });
+        let stored_range = match (seqs().min().flatten(), seqs().max().flatten()) {
+            (Some(first), Some(last)) => Some(Replay {
+                behind: first - 1,
+                up_to: last,
+            }),
+            _ => None,
+        };
 
-        let mut forms: [Option<Bytes>; 2] = [None, None];
+        // Most members get identical frames, so they are encoded once without metadata and once
+        // with it.
+        let mut shared_frames: [Option<Bytes>; 2] = [None, None];
         let delivered = &self.rooms.context.metrics.delivered;
         let write = |member: &mut Member| {
             if member.shares() {
@@ -227,12 +314,16 @@ impl Room {
             }
 
             // Publishers do not receive their own messages.
-            let by = member.by();
-            let own = messages.iter().filter(|message| message.by == by).count();
-            let frames = if own == 0 && member.label().is_none() {
+            let connection_id = member.by();
+            let own_count = messages
+                .iter()
+                .filter(|message| message.by == connection_id)
+                .count();
+            let frames = if own_count == 0 && member.label().is_none() {
                 let with_metadata = member.with_metadata;
-                let form = &mut forms[usize::from(with_metadata)];
-                form.get_or_insert_with(|| self.encode(messages, with_metadata, 0, &self.channel))
+                let encoded = &mut shared_frames[usize::from(with_metadata)];
+                encoded
+                    .get_or_insert_with(|| self.encode(messages, with_metadata, 0, &self.channel))
                     .clone()
             } else {
                 self.encode_for(member, messages)
@@ -241,11 +332,11 @@ impl Room {
             let outcome = if frames.is_empty() {
                 Outcome::Taken
             } else {
-                member.take(frames, kept)
+                member.take(frames, stored_range)
             };
             match outcome {
                 Outcome::Taken => {
-                    delivered.inc_by((messages.len() - own) as u64);
+                    delivered.inc_by((messages.len() - own_count) as u64);
                 }
                 Outcome::Full => self.replay(member.id),
                 Outcome::Gone => return false,
@@ -262,18 +353,18 @@ impl Room {
             return false;
         };
 
-        let mut inner = self.inner.lock();
-        let Some(member) = inner.members.get_mut(id) else {
+        let mut state = self.inner.lock();
+        let Some(member) = state.members.get_mut(id) else {
             return false;
         };
 
         let frames = self.encode_for(member, &[message]);
         match &mut member.state {
-            State::New(waiting) => {
+            State::New(buffer) => {
                 // If the buffer is full, another member gets the message.
-                let fits = waiting.iter().map(Bytes::len).sum::<usize>() <= WAITING_BYTES_MAX;
+                let fits = total_bytes(buffer) <= WAITING_BYTES_MAX;
                 if fits {
-                    waiting.push(frames);
+                    buffer.push(frames);
                 }
                 fits
             }
@@ -281,8 +372,8 @@ impl Room {
         }
     }
 
-    /// Encodes messages for a subscriber, omitting its own.
-    pub(super) fn encode_for(&self, member: &Member, messages: &[Message<'_>]) -> Bytes {
+    /// Encodes messages for a subscriber, omitting the messages that the subscriber published.
+    fn encode_for(&self, member: &Member, messages: &[Message<'_>]) -> Bytes {
         self.encode(
             messages,
             member.with_metadata,
@@ -291,19 +382,20 @@ impl Room {
         )
     }
 
-    /// Encodes messages as frames, omitting those from connection `but_by` (0 omits none).
+    /// Encodes messages as frames, omitting the messages from `excluded_connection`. Pass 0 to omit
+    /// nothing.
     fn encode(
         &self,
         messages: &[Message<'_>],
         with_metadata: bool,
-        but_by: u64,
+        excluded_connection: u64,
         channel: &str,
     ) -> Bytes {
         let mut out = Vec::new();
         let mut text = Vec::new();
         for message in messages
             .iter()
-            .filter(|message| but_by == 0 || message.by != but_by)
+            .filter(|message| excluded_connection == 0 || message.by != excluded_connection)
         {
             text.clear();
             message.write_frame(&mut text, channel, with_metadata);
@@ -316,100 +408,107 @@ impl Room {
 
     /// Sends presence changes to the members.
     fn notify_presence(&self, changes: Vec<(SmolStr, Option<Json>)>) {
-        let mut full = Vec::new();
+        let mut blocked_members = Vec::new();
         {
-            let mut inner = self.inner.lock();
-            let Inner { peers, members, .. } = &mut *inner;
-            let news = peers.change(changes);
-            if news.is_empty() {
+            let mut state = self.inner.lock();
+            let Inner { peers, members, .. } = &mut *state;
+            let diff = peers.change(changes);
+            if diff.is_empty() {
                 return;
             }
 
-            let names = || {
-                news.joined
+            let changed_peer_ids = || {
+                diff.joined
                     .iter()
-                    .chain(&news.left)
+                    .chain(&diff.left)
                     .map(|(peer, _)| peer.clone())
             };
 
             let frames_to = |peer: &str, channel: &str| -> Vec<Bytes> {
-                news.frames(channel, peer)
+                diff.frames(channel, peer)
                     .iter()
                     .map(|frame| encoder::text(frame))
                     .collect()
             };
 
-            let mut common = None;
+            let mut shared_frames = None;
             members.retain_mut(|member| {
                 match &mut member.state {
                     _ if !member.sees_others => return true,
                     // The member's pending member list will include this change.
                     State::New(_) => return true,
-                    State::Behind(changed) => {
-                        changed.extend(names());
+                    State::Behind(missed) => {
+                        missed.peer_ids.extend(changed_peer_ids());
                         return true;
                     }
                     State::Live => {}
                 }
 
                 let channel = member.label().unwrap_or(&self.channel);
-                let is_alone = member.label().is_some() || news.are_of(member.peer_id());
-                let own = is_alone.then(|| frames_to(member.peer_id(), channel));
-                let frames = own
-                    .as_ref()
-                    .unwrap_or_else(|| common.get_or_insert_with(|| frames_to("", &self.channel)));
+                let needs_own_frames = member.label().is_some() || diff.are_of(member.peer_id());
+                let own_frames;
+                let frames = if needs_own_frames {
+                    own_frames = frames_to(member.peer_id(), channel);
+                    &own_frames
+                } else {
+                    &*shared_frames.get_or_insert_with(|| frames_to("", &self.channel))
+                };
+
                 match write_all(&member.sink, frames) {
                     Outcome::Taken => true,
                     Outcome::Gone => false,
                     Outcome::Full => {
-                        member.state = State::Behind(names().collect());
-                        full.push((member.id, member.sink.clone()));
+                        let peer_ids = changed_peer_ids().collect();
+                        member.state = State::Behind(Box::new(MissedPresence { peer_ids }));
+                        blocked_members.push((member.id, member.sink.clone()));
                         true
                     }
                 }
             });
         }
-        full.into_iter()
-            .for_each(|(id, sink)| self.when_drained(&sink, id, Self::catch_up));
+
+        for (id, sink) in blocked_members {
+            self.when_drained(&sink, id, Self::catch_up);
+        }
     }
 
-    /// Calls `then` once the subscriber's sink has drained. Must not be called under the room's
-    /// lock.
-    fn when_drained(&self, sink: &Arc<Sink>, id: u64, then: fn(&Self, u64)) {
+    /// Calls `callback` once the subscriber's output has drained. This must not be called under the
+    /// room's lock.
+    fn when_drained(&self, sink: &Arc<Sink>, id: u64, callback: fn(&Self, u64)) {
         let room = self.myself.clone();
         let resume = move || {
             if let Some(room) = room.upgrade() {
-                then(&room, id);
+                callback(&room, id);
             }
         };
         sink.when_drained(Box::new(resume));
     }
 
-    /// Sends the current state of the peers that joined or left while the subscriber's sink was
+    /// Sends the current state of the peers that joined or left while the subscriber's output was
     /// full.
     fn catch_up(&self, id: u64) {
-        let mut inner = self.inner.lock();
-        let Inner { peers, members, .. } = &mut *inner;
+        let mut state = self.inner.lock();
+        let Inner { peers, members, .. } = &mut *state;
         let Some(member) = members.get_mut(id) else {
             return;
         };
-        let State::Behind(changed) = &member.state else {
+        let State::Behind(missed) = &member.state else {
             return;
         };
 
-        let mut news = News::default();
-        for peer in changed {
+        let mut diff = News::default();
+        for peer in &missed.peer_ids {
             match peers.get(peer) {
-                Some(entry) => news.joined.push((peer.clone(), entry.clone())),
-                None => news.left.push((peer.clone(), entry(peer, None))),
+                Some(entry) => diff.joined.push((peer.clone(), entry.clone())),
+                None => diff.left.push((peer.clone(), entry(peer, None))),
             }
         }
 
-        let frames = news.frames(member.label().unwrap_or(&self.channel), member.peer_id());
+        let frames = diff.frames(member.label().unwrap_or(&self.channel), member.peer_id());
         let frames: Vec<Bytes> = frames.iter().map(|frame| encoder::text(frame)).collect();
         if write_all(&member.sink, &frames) == Outcome::Full {
             let sink = member.sink.clone();
-            drop(inner);
+            drop(state);
             return self.when_drained(&sink, id, Self::catch_up);
         }
         member.state = State::Live;
@@ -418,8 +517,8 @@ impl Room {
     /// Sends a subscriber the member list, then its requested history, then the messages buffered
     /// meanwhile.
     pub fn send_backlog(&self, id: u64) {
-        let mut inner = self.inner.lock();
-        let Inner { peers, members, .. } = &mut *inner;
+        let mut state = self.inner.lock();
+        let Inner { peers, members, .. } = &mut *state;
         let Some(member) = members.get_mut(id) else {
             return;
         };
@@ -437,28 +536,28 @@ impl Room {
             parts.insert(0, header.into());
             if member.sink.write(Class::Snapshot, &parts) == Outcome::Full {
                 let sink = member.sink.clone();
-                drop(inner);
+                drop(state);
                 return self.when_drained(&sink, id, Self::send_backlog);
             }
         }
 
-        if let State::New(waiting) = &mut member.state {
-            let waiting = std::mem::take(waiting);
+        if let State::New(buffer) = &mut member.state {
+            let buffer = std::mem::take(buffer);
             member.state = State::Live;
-            member.take_all(waiting);
+            member.take_all(buffer);
         }
 
         if member.missing().is_none() {
             return member.go_live();
         }
 
-        drop(inner);
+        drop(state);
         self.replay(id);
     }
 }
 
-/// A presence entry without facts: no view filters peers.
-pub(super) fn shown(fields: Json) -> PublicMeta {
+/// Builds a presence entry. It has no facts to filter by, because every subscriber sees all peers.
+pub(super) fn presence_meta(fields: Json) -> PublicMeta {
     static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
     PublicMeta {
         fields,
@@ -468,16 +567,17 @@ pub(super) fn shown(fields: Json) -> PublicMeta {
 
 /// Writes frames one after another, until the connection is full.
 fn write_all(sink: &Arc<Sink>, frames: &[Bytes]) -> Outcome {
-    let mut outcomes = frames
-        .iter()
-        .map(|frame| sink.write(Class::Broadcast, std::slice::from_ref(frame)));
-    outcomes
-        .find(|outcome| *outcome != Outcome::Taken)
-        .unwrap_or(Outcome::Taken)
+    for frame in frames {
+        let outcome = sink.write(Class::Broadcast, std::slice::from_ref(frame));
+        if outcome != Outcome::Taken {
+            return outcome;
+        }
+    }
+    Outcome::Taken
 }
 
 impl Drop for Room {
     fn drop(&mut self) {
-        self.rooms.forget(&self.topic);
+        self.rooms.remove_dropped(&self.topic);
     }
 }

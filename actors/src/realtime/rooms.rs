@@ -1,8 +1,9 @@
-//! The channels that have subscribers on this node.
+//! Finds and creates rooms, and lists and counts the peers in a channel. A room is this node's set
+//! of subscribers to one channel.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use muster_protocol::admin::live::ChannelRow;
@@ -14,19 +15,21 @@ use smol_str::SmolStr;
 
 use super::node_requests::PresenceBarrier;
 use super::replay::{GAP_WAIT, RETRY_DELAY};
-use super::room::Room;
+use super::room::{Room, RoomRegistry};
 use super::usage::Meters;
 use crate::context::Context;
 use crate::ports::store::StoreResult;
 use crate::presence::Presence;
 use crate::runtime;
 
-/// Longest channel name used verbatim in a topic. Longer names are hashed, because other nodes
-/// reject long topics.
+/// The longest channel name that is used unchanged in a pubsub topic. Longer names are hashed,
+/// because other nodes reject long topics.
 const NAME_BYTES_MAX: usize = 128;
+/// How many channels may stay observed after their peers were listed, and for how long.
 const LISTED_MAX: usize = 1_000;
 const LISTED_FOR: Duration = Duration::from_secs(30);
-/// Round trips that a list waits for missing entries. A node that stays silent is left out.
+/// How many round trips a listing waits for missing presence entries. The peers of a node that does
+/// not reply are left out.
 const LIST_WAITS_MAX: usize = 3;
 
 pub(super) fn channel_topic(app: AppId, channel: &str) -> SmolStr {
@@ -40,12 +43,12 @@ pub(super) fn channel_topic(app: AppId, channel: &str) -> SmolStr {
 }
 
 pub struct Rooms {
-    pub(super) context: Arc<Context>,
-    pub(super) presence: Arc<Presence>,
+    context: Arc<Context>,
+    presence: Arc<Presence>,
     meters: Arc<Meters>,
-    by_topic: Mutex<HashMap<SmolStr, Weak<Room>>>,
-    /// Channels that stay observed after their peers were listed, so that the next page finds the
-    /// entries here.
+    registry: Arc<RoomRegistry>,
+    /// The topics of channels whose peers were listed recently. Their presence stays observed, so
+    /// that the request for the next page finds the entries on this node.
     listed: Mutex<HashSet<SmolStr>>,
     /// Whether a check for missed messages is scheduled.
     is_check_due: AtomicBool,
@@ -54,63 +57,45 @@ pub struct Rooms {
 impl Rooms {
     pub(super) fn new(context: Arc<Context>, presence: Arc<Presence>, meters: Arc<Meters>) -> Self {
         Self {
+            registry: Arc::new(RoomRegistry::new(context.clone(), presence.clone())),
             context,
             presence,
             meters,
-            by_topic: Mutex::default(),
             listed: Mutex::default(),
             is_check_due: AtomicBool::new(false),
         }
     }
 
     pub(super) fn get(&self, topic: &str) -> Option<Arc<Room>> {
-        self.by_topic.lock().get(topic).and_then(Weak::upgrade)
+        self.registry.get(topic)
     }
 
-    /// Returns or creates a channel's room, which lives as long as it has members.
-    pub(super) fn get_or_create(self: &Arc<Self>, app: AppId, channel: &SmolStr) -> Arc<Room> {
-        let topic = channel_topic(app, channel);
-        let mut rooms = self.by_topic.lock();
-        if let Some(room) = rooms.get(&topic).and_then(Weak::upgrade) {
-            return room;
-        }
-        let room = Room::new(topic.clone(), app, channel.clone(), self.clone());
-        rooms.insert(topic, Arc::downgrade(&room));
-        room
+    /// Returns a channel's room, creating it if necessary. The room lives as long as it has
+    /// members.
+    pub(super) fn get_or_create(&self, app: AppId, channel: &SmolStr) -> Arc<Room> {
+        self.registry
+            .get_or_create(channel_topic(app, channel), app, channel)
     }
 
-    /// Removes a dropped room from the map.
-    pub(super) fn forget(&self, topic: &SmolStr) {
-        let mut rooms = self.by_topic.lock();
-        // A new room may have replaced it.
-        if rooms
-            .get(topic)
-            .is_some_and(|room| room.strong_count() == 0)
-        {
-            rooms.remove(topic);
-        }
-    }
-
-    fn all(&self) -> impl Iterator<Item = Arc<Room>> + use<> {
-        // Upgraded outside the lock, because dropping a room takes it.
-        let rooms: Vec<_> = self.by_topic.lock().values().cloned().collect();
-        rooms.into_iter().filter_map(|room| room.upgrade())
-    }
-
-    /// The channels that have subscribers on this node.
-    pub(crate) fn channels_here(&self, wanted: impl Fn(AppId) -> bool) -> Vec<ChannelRow> {
-        let rows = self.all().filter(|room| wanted(room.app)).map(|room| {
-            let subscribers = room.inner.lock().members.len();
-            ChannelRow {
-                app_id: room.app,
-                name: room.channel.to_string(),
-                subscribers,
-            }
-        });
+    /// Lists the channels that have subscribers on this node.
+    pub(crate) fn channels_here(&self, includes_app: impl Fn(AppId) -> bool) -> Vec<ChannelRow> {
+        let rows = self
+            .registry
+            .all()
+            .filter(|room| includes_app(room.app))
+            .map(|room| {
+                let subscribers = room.member_count();
+                ChannelRow {
+                    app_id: room.app,
+                    name: room.channel.to_string(),
+                    subscribers,
+                }
+            });
         rows.filter(|row| row.subscribers > 0).collect()
     }
 
-    /// The distinct peers in a channel, on all nodes. A peer's oldest subscription describes it.
+    /// Returns the presence entry of each peer in a channel, on all nodes. If a peer has several
+    /// subscriptions, the entry of the oldest one is used.
     pub(super) async fn peers_in(
         self: &Arc<Self>,
         app: AppId,
@@ -119,6 +104,7 @@ impl Rooms {
     ) -> BTreeMap<SmolStr, Json> {
         let topic = channel_topic(app, channel);
         if !self.context.cluster.is_alone() {
+            // A later entry overwrites an earlier one in the map, so the oldest must come last.
             return self
                 .entries_of_all_nodes(topic, barrier)
                 .await
@@ -131,21 +117,18 @@ impl Rooms {
             return BTreeMap::new();
         };
 
-        let mut members: Vec<_> = room
-            .inner
-            .lock()
-            .members
-            .iter()
-            .map(|member| (member.number, member.peer.clone()))
-            .collect();
-        members.sort_unstable_by_key(|(number, _)| *number);
-        members
+        room.members_oldest_first()
             .iter()
             .rev()
-            .map(|(_, peer)| (peer.grant.peer.clone(), peer.grant.entry()))
+            .map(|peer| {
+                let grant = &peer.socket().grant;
+                (grant.peer.clone(), grant.entry())
+            })
             .collect()
     }
 
+    /// Returns a channel's presence entries from the whole cluster. Other nodes send their entries
+    /// only while this node observes the topic, so this may have to wait for them.
     async fn entries_of_all_nodes(
         self: &Arc<Self>,
         topic: SmolStr,
@@ -175,19 +158,18 @@ impl Rooms {
         entries
     }
 
-    /// How many connections subscribe to a channel, on all nodes.
+    /// Counts the connections on all nodes that subscribe to a channel.
     #[must_use]
     pub fn count_subscribers(&self, app: AppId, channel: &str) -> usize {
         let topic = channel_topic(app, channel);
         if !self.context.cluster.is_alone() {
             return self.presence.count(&topic);
         }
-        self.get(&topic)
-            .map_or(0, |room| room.inner.lock().members.len())
+        self.get(&topic).map_or(0, |room| room.member_count())
     }
 
-    /// Called when publications between nodes may have been lost: rooms with history catch up from
-    /// the store.
+    /// Makes the rooms of channels with history catch up from the store. Call it when messages
+    /// between nodes may have been lost.
     pub(crate) fn handle_loss(self: &Arc<Self>) {
         self.meters.forget_questions();
         if self.is_check_due.swap(true, Ordering::AcqRel) {
@@ -207,10 +189,10 @@ impl Rooms {
     }
 
     async fn catch_up(&self) -> StoreResult<()> {
-        for room in self.all() {
+        for room in self.registry.all() {
             if let Some(retention) = self.meters.of(room.app).features(&room.channel).history {
-                room.read_up_to(room.history().span(retention).await?.last)
-                    .await?;
+                let last_seq = room.history().span(retention).await?.last;
+                room.read_up_to(last_seq).await?;
             }
         }
         Ok(())

@@ -1,448 +1,490 @@
-//! Subscribes a connection to channels.
+//! Subscribes a realtime connection to channels, and unsubscribes it.
 //!
-//! Clients drop messages from peers they do not know, so a subscription is answered only once the
-//! other members know the newcomer. That takes a presence flush here and a round trip to the other
-//! nodes, ordered after the presence update. Concurrent subscriptions share one.
+//! Clients drop messages from peers that they do not know. A subscription is therefore confirmed
+//! only after the other members have learned of the new member. That takes a presence flush on this
+//! node and a round trip to the other nodes, which concurrent subscriptions share.
 //!
-//! The member list follows once a pong shows that the answer was read, because a client that
-//! receives both together loses the list. Channel messages and direct messages to the peer wait
-//! until then. A silent node prolongs that by up to two seconds; a newcomer for whom over 1 MiB
-//! arrives meanwhile is closed as too slow, and reconnects.
+//! A client loses the member list if it receives the list together with the confirmation. The list
+//! is therefore sent only after a pong has shown that the confirmation was read. Channel messages
+//! and direct messages are buffered until then. An unresponsive node extends the wait by up to two
+//! seconds. If more than 1 MiB arrives during the wait, the connection is closed as too slow.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use muster_protocol::realtime::app::Action;
-use muster_protocol::realtime::bridge::topic_of;
-use muster_protocol::realtime::frame;
 use muster_protocol::realtime::names::check_channel;
 use muster_protocol::realtime::namespace::{INVALID_SLOTS, Start, SubscribeOptions};
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::topic::Mount;
+use parking_lot::Mutex;
 use smol_str::SmolStr;
-use tokio::sync::oneshot;
 
-use super::bridge::Position;
+use super::bridge::{Bridge, BridgedStreamPosition, BridgedTopic, bridged_topic};
+use super::fanout::Fanout;
+use super::group_workers::{GroupSubscription, GroupWorker};
 use super::member::Member;
+use super::node_requests::PresenceBarrier;
 use super::patterns::PatternSubscription;
-use super::peer::Peer;
-use super::replay::ChannelPosition;
+use super::resuming::{ResumePositions, subscription_key};
 use super::room::Room;
-use super::subscriptions::{Due, InRoom, Share, SubscribeStart, Subscribed, Target};
-use super::usage::Features;
-use crate::connections::handler::SocketHandler;
-use crate::egress::{Class, Outcome};
-use crate::ports::store::{StoreResult, SubscriptionKey};
-use crate::runtime::span;
+use super::rooms::Rooms;
+use super::socket::PeerHandle;
+use super::subscriptions::{
+    GroupDeliveryMode, GroupMembership, RoomMembership, SubscribeKind, SubscriptionTable,
+    SubscriptionTarget,
+};
+use super::usage::{Features, Meter};
+use crate::ports::store::{ChannelSpan, StoreResult};
+use crate::queues::Queues;
 
-/// How long to wait for a client's read confirmation before continuing without it.
-const READ_WITHIN: Duration = Duration::from_millis(500);
+/// The parts of the node that subscribing needs. All connections share them.
+pub(super) struct SubscriptionServices {
+    pub rooms: Arc<Rooms>,
+    pub fanout: Arc<Fanout>,
+    pub queues: Arc<Queues>,
+    pub positions: ResumePositions,
+    pub barrier: PresenceBarrier,
+}
 
 /// A parsed subscription request.
-#[derive(Clone)]
-pub(super) struct SubscribeRequest {
+struct ChannelSubscribeRequest {
     /// The name as the client sent it, including any options.
-    pub name: SmolStr,
-    /// Without options, and with escaped stars as plain ones.
-    pub channel: SmolStr,
-    /// The channel as frames name it: `name` if that has options, since the SDKs look for it.
-    pub label: SmolStr,
-    pub with_metadata: bool,
-    pub options: SubscribeOptions,
+    name: SmolStr,
+    /// The name without options, and with escaped asterisks unescaped.
+    channel: SmolStr,
+    /// The channel name to use in frames. It includes the options, because the SDKs look up their
+    /// subscription by the name that they sent.
+    label: SmolStr,
+    /// Set if the name has a wildcard.
+    pattern: Option<Pattern>,
+    with_metadata: bool,
+    options: SubscribeOptions,
     features: Features,
 }
 
-impl Peer {
-    /// Subscribes to a channel or pattern; replies asynchronously.
-    pub(super) fn subscribe(
-        self: &Arc<Self>,
+impl ChannelSubscribeRequest {
+    /// Parses the name, and checks the options against the features of the channel.
+    fn parse(
+        meter: &Meter,
         name: SmolStr,
         with_metadata: bool,
         options: SubscribeOptions,
-        request: Option<&str>,
-    ) -> Result<(), Problem> {
-        let (asked, pattern) = self.asked(name, with_metadata, options)?;
-        match &pattern {
-            Some(_) if asked.options != SubscribeOptions::default() => {
+    ) -> Result<Self, Problem> {
+        let (bare_name, options_in_name) = meter.resolve(&name)?;
+
+        // A backslash is an escape character only in a name that contains an asterisk.
+        let mut pattern = if bare_name.contains('*') {
+            Pattern::parse(bare_name).ok()
+        } else {
+            None
+        };
+        let unescaped = pattern.as_ref().and_then(Pattern::literal);
+        if let Some(unescaped) = &unescaped {
+            check_channel(unescaped)?;
+            pattern = None;
+        }
+
+        let channel = SmolStr::from(unescaped.as_deref().unwrap_or(bare_name));
+        let label = if bare_name == name.as_str() {
+            channel.clone()
+        } else {
+            name.clone()
+        };
+        let features = meter.features(&channel);
+        let options = options.or(options_in_name);
+
+        match (&options.group, options.from) {
+            (None, _) if options.slots.is_some() => Err(INVALID_SLOTS),
+            (Some(_), _) if !features.groups => Err(Problem::NotEnabled),
+            // Groups have no replay, because the missed messages went to other members.
+            (Some(_), Some(_)) => Err(Problem::Invalid(
+                "`group` cannot be combined with `since` or `last`.",
+            )),
+            _ => Ok(Self {
+                name,
+                channel,
+                label,
+                pattern,
+                with_metadata,
+                options,
+                features,
+            }),
+        }
+    }
+
+    /// Returns whether the subscription's position is saved when the server closes the connection.
+    fn is_resumable(&self) -> bool {
+        self.features.history.is_some() && self.options.group.is_none()
+    }
+}
+
+/// A request that is in the subscription table, but still has to wait for other nodes or the store.
+pub(super) struct PendingSubscription {
+    request: ChannelSubscribeRequest,
+    request_id: Option<Box<str>>,
+    kind: SubscribeKind,
+    /// Set if the channel is a task's stream.
+    stream_topic: Option<BridgedTopic>,
+}
+
+/// Changes the subscriptions of one connection.
+pub(super) struct ChannelSubscriber<'a> {
+    pub services: &'a SubscriptionServices,
+    pub peer: Arc<dyn PeerHandle>,
+    pub table: &'a Mutex<SubscriptionTable>,
+    pub meter: &'a Meter,
+    pub bridge: Option<&'a Bridge>,
+}
+
+impl ChannelSubscriber<'_> {
+    /// Validates a request and records it, so that later frames can cancel or replace it. If the
+    /// result is `Some`, the caller must pass it to [`Self::complete`].
+    pub fn begin(
+        &self,
+        name: SmolStr,
+        with_metadata: bool,
+        options: SubscribeOptions,
+        request_id: Option<&str>,
+    ) -> Result<Option<PendingSubscription>, Problem> {
+        let grant = &self.peer.socket().grant;
+        let request = ChannelSubscribeRequest::parse(self.meter, name, with_metadata, options)?;
+        let options = &request.options;
+        match &request.pattern {
+            Some(_) if *options != SubscribeOptions::default() => {
                 return Err(Problem::Invalid(
                     "`channel` must not be a pattern when `since`, `last` or `group` is set.",
                 ));
             }
-            Some(pattern) => self.grant.may_listen(pattern)?,
-            None => self.grant.may_on(Action::Subscribe, &asked.channel)?,
+            Some(pattern) => grant.may_listen(pattern)?,
+            None => grant.may_on(Action::Subscribe, &request.channel)?,
         }
 
-        let topic = self.topic_of(&asked.channel)?;
-        if topic.is_some()
-            && (asked.options.group.is_some() || matches!(asked.options.from, Some(Start::Last(_))))
-        {
+        let topic = bridged_topic(&*self.peer, self.meter, &request.channel)?;
+        let needs_ordinary_channel =
+            options.group.is_some() || matches!(options.from, Some(Start::Last(_)));
+        if topic.is_some() && needs_ordinary_channel {
             return Err(Problem::Invalid(
                 "This channel does not support the `last` or `group` option. To read earlier \
                  messages, set `since` to a sequence number.",
             ));
         }
 
-        if let Some((Mount::Main, topic)) = topic {
-            self.grant.may(Action::Presence)?;
-            return self.join_topic(Mount::Main, topic, Some(&asked.name), None, request);
-        }
+        // The list of online agents has no position to look up, so the bridge can join it now.
+        let stream_topic = match topic {
+            Some(topic) if topic.mount == Mount::Main => {
+                grant.may(Action::Presence)?;
+                self.bridge()?
+                    .join_topic(topic, Some(&request.name), None, request_id)?;
+                return Ok(None);
+            }
+            other => other,
+        };
 
-        let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.options)?;
-        let request: Option<Box<str>> = request.map(Into::into);
-        let peer = self.clone();
+        let (kind, replaced_membership) = self.table.lock().begin(&request.name, options)?;
+        drop(replaced_membership);
 
-        // Spawned, because subscribing waits for other nodes and the store.
-        span::spawn(async move {
-            let request = request.as_deref();
-            match (begun, pattern, topic) {
-                (SubscribeStart::New(generation), _, Some((mount, topic))) => {
-                    if let Err(problem) = peer
-                        .enter_stream(&asked, generation, mount, topic, request)
-                        .await
-                    {
-                        peer.refuse(problem, request);
-                    }
-                }
-                (SubscribeStart::New(generation), Some(pattern), None) => {
-                    peer.listen(
-                        &asked.name,
-                        generation,
-                        PatternSubscription {
-                            pattern,
-                            with_metadata,
-                        },
-                        request,
-                    )
+        Ok(Some(PendingSubscription {
+            request,
+            request_id: request_id.map(Into::into),
+            kind,
+            stream_topic,
+        }))
+    }
+
+    /// Sets up the subscription and replies to the client.
+    pub async fn complete(&self, pending: PendingSubscription) {
+        let PendingSubscription {
+            mut request,
+            request_id,
+            kind,
+            stream_topic,
+        } = pending;
+        let request_id = request_id.as_deref();
+
+        let generation = match kind {
+            SubscribeKind::New { generation } => generation,
+            SubscribeKind::Repeated { room, member_id } => {
+                return self
+                    .update_membership(&room, member_id, &request, request_id)
                     .await;
-                }
-                (SubscribeStart::New(generation), None, None) => {
-                    peer.enter(&asked, generation, request).await
-                }
-                (SubscribeStart::Again(room, id), ..) => {
-                    peer.enter_again(&room, id, &asked, request).await
-                }
             }
-        });
-        Ok(())
-    }
+        };
 
-    /// The Phoenix topic that a channel maps to in an agent-bound app. A peer that is not an agent
-    /// needs a token naming the exact channel: a pattern never grants access to the owner's topics.
-    pub(super) fn topic_of(&self, channel: &str) -> Result<Option<(Mount, String)>, Problem> {
-        if !self.meter.is_bound() {
-            return Ok(None);
-        }
-        let is_agent = self.agent().is_some();
-        match topic_of(channel, is_agent)? {
-            Some(_) if !is_agent && !self.grant.names(channel) => {
-                Err(Problem::ChannelNotAuthorized)
+        if let Some(topic) = stream_topic {
+            if let Err(problem) = self
+                .join_stream(&request, generation, topic, request_id)
+                .await
+            {
+                self.peer.socket().refuse(problem, request_id);
             }
-            topic => Ok(topic),
-        }
-    }
-
-    /// Parses the subscription options and checks them against the channel's features. Also returns
-    /// the pattern, if the name has a wildcard.
-    fn asked(
-        &self,
-        name: SmolStr,
-        with_metadata: bool,
-        options: SubscribeOptions,
-    ) -> Result<(SubscribeRequest, Option<Pattern>), Problem> {
-        let (written, of_name) = self.meter.resolve(&name)?;
-        // In a name without a star, a backslash is a character like any other.
-        let pattern = if written.contains('*') {
-            Pattern::parse(written).ok()
+        } else if let Some(pattern) = request.pattern.take() {
+            self.add_pattern(&request, generation, pattern, request_id)
+                .await;
         } else {
-            None
-        };
-        let literal = pattern.as_ref().and_then(Pattern::literal);
-        literal.as_deref().map(check_channel).transpose()?;
-
-        let pattern = pattern.filter(|_| literal.is_none());
-        let channel = SmolStr::from(literal.as_deref().unwrap_or(written));
-        let label = if written == name.as_str() {
-            channel.clone()
-        } else {
-            name.clone()
-        };
-
-        let features = self.meter.features(&channel);
-        let options = options.or(of_name);
-        let asked = SubscribeRequest {
-            name,
-            channel,
-            label,
-            with_metadata,
-            options,
-            features,
-        };
-
-        match (&asked.options.group, asked.options.from) {
-            (None, _) if asked.options.slots.is_some() => Err(INVALID_SLOTS),
-            (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
-            // Groups have no replay: missed messages went to other members.
-            (Some(_), Some(_)) => Err(Problem::Invalid(
-                "`group` cannot be combined with `since` or `last`.",
-            )),
-            _ => Ok((asked, pattern)),
+            self.join_room(&request, generation, request_id).await;
         }
-    }
-
-    async fn enter(
-        self: &Arc<Self>,
-        asked: &SubscribeRequest,
-        generation: u32,
-        request: Option<&str>,
-    ) {
-        let SubscribeRequest {
-            name,
-            channel,
-            label,
-            with_metadata,
-            options,
-            features,
-        } = asked;
-
-        let slots = match self.open_slots(asked).await {
-            Ok(slots) => slots,
-            Err(problem) => {
-                self.unsubscribe(name);
-                return self.refuse(problem, request);
-            }
-        };
-
-        let sees_others = self.grant.may(Action::Presence).is_ok();
-        let due = sees_others.then(|| Due::new(self));
-        let realtime = &self.realtime;
-        let room = realtime.rooms.get_or_create(self.app(), channel);
-        room.open().await;
-        let resumes = features.history.is_some() && options.group.is_none();
-        let start = async {
-            let Some(retention) = features.history else {
-                return Ok((None, options.from));
-            };
-            let from = if resumes {
-                self.start_of(name, options.from).await?
-            } else {
-                options.from
-            };
-            StoreResult::Ok((Some(room.sync(retention).await?), from))
-        };
-
-        let (span, from) = match start.await {
-            Ok(start) => start,
-            Err(error) => {
-                tracing::warn!(%error, "cannot read a channel's history");
-                self.unsubscribe(name);
-                return self.refuse(Problem::BackendError, request);
-            }
-        };
-
-        let mut member = Member::new(self, *with_metadata, sees_others);
-        let mut id = self.id;
-        if name != channel || options.group.is_some() {
-            id = u64::from_be_bytes(self.realtime.context.environment.random());
-            member = member.also(id, label.clone(), options.group.is_some());
-        }
-
-        let (standing, has_entered) = {
-            let mut channels = self.channels.lock();
-            let wanted = channels.wanted(name, generation);
-            let has_entered = wanted.is_some();
-            let standing = room.enter(has_entered.then_some(member), span, from);
-            if let Some(subscribed) = wanted {
-                let shares = options.group.as_ref().map(|group| {
-                    let join = || realtime.fanout.groups.join(&room.topic, group, id, self.id);
-                    let round_robin = || Share::RoundRobin { _tracked: join() };
-                    Box::new((
-                        group.clone(),
-                        slots.map_or_else(round_robin, Share::BySlots),
-                    ))
-                });
-
-                let key = resumes.then(|| Box::new(self.subscription_key(name, options.from)));
-                subscribed.target = Target::Room(InRoom {
-                    room: room.clone(),
-                    id,
-                    shares,
-                    key,
-                });
-            }
-
-            (standing, has_entered)
-        };
-
-        realtime.barrier.wait().await;
-        self.acknowledge_standing(request, standing);
-        if !has_entered {
-            // A later subscription may have this id by now, and its member list need not be
-            // complete yet.
-            return;
-        }
-
-        self.until_read().await;
-        room.send_backlog(id);
-        drop(due);
-        self.channels
-            .lock()
-            .set_slots(&asked.name, asked.options.slots);
-    }
-
-    /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked
-    /// up.
-    async fn enter_stream(
-        &self,
-        asked: &SubscribeRequest,
-        generation: u32,
-        mount: Mount,
-        topic: String,
-        request: Option<&str>,
-    ) -> Result<(), Problem> {
-        let from = self.start_of(&asked.name, asked.options.from).await;
-        {
-            let mut channels = self.channels.lock();
-            if channels.wanted(&asked.name, generation).is_none() {
-                self.acknowledge(request);
-                return Ok(());
-            }
-            channels
-                .list
-                .retain(|subscribed| subscribed.name != asked.name);
-        }
-
-        let seq = match from.map_err(|_| Problem::BackendError)? {
-            Some(Start::Since(seq)) => Some(seq),
-            _ => None,
-        };
-        let position = Position {
-            key: self.subscription_key(&asked.name, asked.options.from),
-            seq,
-        };
-        self.join_topic(mount, topic, Some(&asked.name), Some(position), request)
-    }
-
-    /// Stops the delivery on channels with history, and returns the last seq that each has sent.
-    pub(super) fn leave_rooms(&self) -> Vec<(SubscriptionKey, u64)> {
-        let leave = |subscribed: &Subscribed| {
-            let Target::Room(place) = &subscribed.target else {
-                return None;
-            };
-            Some((**place.key.as_ref()?, place.room.leave_at(place.id)?))
-        };
-        self.channels.lock().list.iter().filter_map(leave).collect()
-    }
-
-    async fn enter_again(
-        &self,
-        room: &Arc<Room>,
-        id: u64,
-        asked: &SubscribeRequest,
-        request: Option<&str>,
-    ) {
-        room.change(id, asked.with_metadata);
-        self.channels
-            .lock()
-            .set_slots(&asked.name, asked.options.slots);
-        let standing = match asked.features.history {
-            None => None,
-            Some(retention) => match room.rewind(id, retention, asked.options.from).await {
-                Ok(standing) => standing,
-                Err(_) => return self.refuse(Problem::BackendError, request),
-            },
-        };
-
-        // The first subscription may not have been announced yet.
-        self.realtime.barrier.wait().await;
-        self.acknowledge_standing(request, standing);
-        self.until_read().await;
-        room.send_backlog(id);
-    }
-
-    pub(super) fn acknowledge_standing(
-        &self,
-        request: Option<&str>,
-        standing: Option<ChannelPosition>,
-    ) {
-        match (request, standing) {
-            (Some(request), Some(ChannelPosition { seq, recovered })) => {
-                self.write(&frame::subscribed(request, seq, recovered));
-            }
-            _ => self.acknowledge(request),
-        }
-    }
-
-    async fn listen(
-        self: &Arc<Self>,
-        name: &SmolStr,
-        generation: u32,
-        wanted: PatternSubscription,
-        request: Option<&str>,
-    ) {
-        let listening = self
-            .channels
-            .lock()
-            .listening
-            .get_or_insert_default()
-            .clone();
-        listening
-            .get_or_init(|| self.realtime.fanout.patterns.listen(self))
-            .await;
-        if let Some(subscribed) = self.channels.lock().wanted(name, generation) {
-            subscribed.target = Target::Pattern(wanted);
-        }
-        self.acknowledge(request);
-    }
-
-    /// Waits until the client has read what was written to it.
-    pub(super) async fn until_read(&self) {
-        let (sender, read) = oneshot::channel();
-        // The receiver may have timed out.
-        self.life.when_read(
-            &self.sink,
-            Box::new(move || sender.send(()).unwrap_or_default()),
-        );
-        let _late = tokio::time::timeout(READ_WITHIN, read).await;
     }
 
     /// Ends a subscription, if there is one.
-    pub(super) fn unsubscribe(&self, name: &str) {
-        if let Ok(Some((_, topic))) = self
-            .meter
-            .resolve(name)
-            .and_then(|(channel, _)| self.topic_of(channel))
+    pub fn unsubscribe(&self, name: &str) {
+        if let Some(bridge) = self.bridge
+            && let Ok((channel, _)) = self.meter.resolve(name)
+            && let Ok(Some(topic)) = bridged_topic(&*self.peer, self.meter, channel)
         {
-            self.leave_topic(&topic);
+            bridge.leave_topic(&topic.name);
         }
 
-        let mut channels = self.channels.lock();
-        let place = channels
-            .list
-            .iter()
-            .position(|subscribed| subscribed.name == name);
-        let left = place.map(|place| channels.list.swap_remove(place));
-
-        // Drop the subscription outside the lock.
-        drop(channels);
-        drop(left);
+        let removed = self.table.lock().remove(name);
+        // Dropping the entry leaves the room, which must happen outside the table's lock.
+        drop(removed);
     }
 
-    /// Writes a broadcast frame; closes the connection if its queue is full.
-    pub(super) fn broadcast(&self, frame: &Bytes) {
-        match self
-            .sink
-            .write(Class::Broadcast, std::slice::from_ref(frame))
-        {
-            Outcome::Taken => {
-                self.realtime.context.metrics.delivered.inc();
+    fn bridge(&self) -> Result<&Bridge, Problem> {
+        self.bridge.ok_or(Problem::ChannelNotAuthorized)
+    }
+
+    async fn join_room(
+        &self,
+        request: &ChannelSubscribeRequest,
+        generation: u32,
+        request_id: Option<&str>,
+    ) {
+        let ChannelSubscribeRequest {
+            name,
+            channel,
+            options,
+            ..
+        } = request;
+        let socket = self.peer.socket();
+
+        let group_worker = match self.register_group_worker(request).await {
+            Ok(worker) => worker,
+            Err(problem) => {
+                self.unsubscribe(name);
+                return socket.refuse(problem, request_id);
             }
-            Outcome::Full => self.close(
-                muster_protocol::wire::websocket::CloseCode::Overloaded,
-                "the client is reading too slowly",
-            ),
-            Outcome::Gone => {}
+        };
+
+        let receives_presence = socket.grant.may(Action::Presence).is_ok();
+        let pause = receives_presence.then(|| socket.pause_direct_messages());
+        let room = self.services.rooms.get_or_create(socket.app(), channel);
+        room.open().await;
+
+        let (stored_range, from) = match self.prepare_replay(&room, request).await {
+            Ok(replay) => replay,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read a channel's history");
+                self.unsubscribe(name);
+                return socket.refuse(Problem::BackendError, request_id);
+            }
+        };
+
+        let mut member = Member::new(&self.peer, request.with_metadata, receives_presence);
+        if name != channel || options.group.is_some() {
+            let own_id = u64::from_be_bytes(socket.context.environment.random());
+            member = member.also(own_id, request.label.clone(), options.group.is_some());
         }
+        let member_id = member.id;
+
+        let (position, has_joined) = {
+            let mut table = self.table.lock();
+            let entry = table.current_entry(name, generation);
+            let has_joined = entry.is_some();
+            let position = room.enter(has_joined.then_some(member), stored_range, from);
+            if let Some(entry) = entry {
+                let membership = self.membership(&room, member_id, request, group_worker);
+                entry.target = SubscriptionTarget::Room(membership);
+            }
+            (position, has_joined)
+        };
+
+        self.services.barrier.wait().await;
+        socket.acknowledge_at(request_id, position);
+        if !has_joined {
+            // A newer subscription may be using this member id by now. Sending the backlog here
+            // could give it an incomplete member list.
+            return;
+        }
+
+        socket.wait_until_read().await;
+        room.send_backlog(member_id);
+        drop(pause);
+        self.table.lock().set_slots(name, options.slots);
+    }
+
+    /// Registers with the group's work queue, if the request has `slots`.
+    async fn register_group_worker(
+        &self,
+        request: &ChannelSubscribeRequest,
+    ) -> Result<Option<GroupWorker>, Problem> {
+        let (Some(group), Some(_)) = (&request.options.group, request.options.slots) else {
+            return Ok(None);
+        };
+
+        let subscription = GroupSubscription {
+            channel: request.channel.clone(),
+            group: group.clone(),
+            label: request.label.clone(),
+            with_metadata: request.with_metadata,
+        };
+        GroupWorker::register(&self.services.queues, &self.peer, subscription)
+            .await
+            .map(Some)
+    }
+
+    /// Returns the range of stored messages, if the channel has history, and where the replay
+    /// should start.
+    async fn prepare_replay(
+        &self,
+        room: &Room,
+        request: &ChannelSubscribeRequest,
+    ) -> StoreResult<(Option<ChannelSpan>, Option<Start>)> {
+        let mut from = request.options.from;
+        let Some(retention) = request.features.history else {
+            return Ok((None, from));
+        };
+
+        if request.is_resumable() {
+            from = self
+                .services
+                .positions
+                .take_start(self.peer.socket(), &request.name, from)
+                .await?;
+        }
+        let stored_range = room.sync_with_store(retention).await?;
+        Ok((Some(stored_range), from))
+    }
+
+    /// Builds the table's record of a member that has entered a room, and joins its group.
+    fn membership(
+        &self,
+        room: &Arc<Room>,
+        member_id: u64,
+        request: &ChannelSubscribeRequest,
+        group_worker: Option<GroupWorker>,
+    ) -> RoomMembership {
+        let socket = self.peer.socket();
+        let group = request.options.group.as_ref().map(|name| {
+            let delivery = match group_worker {
+                Some(worker) => GroupDeliveryMode::WorkQueue(worker),
+                None => GroupDeliveryMode::RoundRobin {
+                    _presence_entry: self.services.fanout.groups.join(
+                        &room.topic,
+                        name,
+                        member_id,
+                        socket.id,
+                    ),
+                },
+            };
+            Box::new(GroupMembership {
+                name: name.clone(),
+                delivery,
+            })
+        });
+        let resume_key = request.is_resumable().then(|| {
+            Box::new(subscription_key(
+                socket,
+                &request.name,
+                request.options.from,
+            ))
+        });
+
+        RoomMembership {
+            room: room.clone(),
+            member_id,
+            group,
+            resume_key,
+        }
+    }
+
+    /// Applies a repeated request to the existing membership.
+    async fn update_membership(
+        &self,
+        room: &Room,
+        member_id: u64,
+        request: &ChannelSubscribeRequest,
+        request_id: Option<&str>,
+    ) {
+        let socket = self.peer.socket();
+        room.change(member_id, request.with_metadata);
+        self.table
+            .lock()
+            .set_slots(&request.name, request.options.slots);
+
+        let position = match request.features.history {
+            None => None,
+            Some(retention) => match room
+                .rewind(member_id, retention, request.options.from)
+                .await
+            {
+                Ok(position) => position,
+                Err(_) => return socket.refuse(Problem::BackendError, request_id),
+            },
+        };
+
+        // The other members may not have learned of the first subscription yet.
+        self.services.barrier.wait().await;
+        socket.acknowledge_at(request_id, position);
+        socket.wait_until_read().await;
+        room.send_backlog(member_id);
+    }
+
+    /// Subscribes to a task's stream. The subscription is in the table only while its start is
+    /// looked up; after that, the bridge keeps track of it.
+    async fn join_stream(
+        &self,
+        request: &ChannelSubscribeRequest,
+        generation: u32,
+        topic: BridgedTopic,
+        request_id: Option<&str>,
+    ) -> Result<(), Problem> {
+        let socket = self.peer.socket();
+        let name = &request.name;
+        let start = self
+            .services
+            .positions
+            .take_start(socket, name, request.options.from)
+            .await;
+
+        {
+            let mut table = self.table.lock();
+            if table.current_entry(name, generation).is_none() {
+                socket.acknowledge(request_id);
+                return Ok(());
+            }
+            table.remove_pending(name);
+        }
+
+        let last_seq = match start.map_err(|_| Problem::BackendError)? {
+            Some(Start::Since(seq)) => Some(seq),
+            _ => None,
+        };
+        let position = BridgedStreamPosition {
+            resume_key: subscription_key(socket, name, request.options.from),
+            last_seq,
+        };
+        self.bridge()?
+            .join_topic(topic, Some(name), Some(position), request_id)
+    }
+
+    async fn add_pattern(
+        &self,
+        request: &ChannelSubscribeRequest,
+        generation: u32,
+        pattern: Pattern,
+        request_id: Option<&str>,
+    ) {
+        let feed = self.table.lock().pattern_feed();
+        feed.get_or_init(|| self.services.fanout.patterns.listen(&self.peer))
+            .await;
+
+        if let Some(entry) = self.table.lock().current_entry(&request.name, generation) {
+            entry.target = SubscriptionTarget::Pattern(PatternSubscription {
+                pattern,
+                with_metadata: request.with_metadata,
+            });
+        }
+        self.peer.socket().acknowledge(request_id);
     }
 }

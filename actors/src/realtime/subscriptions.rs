@@ -1,250 +1,260 @@
-//! A connection's table of subscriptions, and the direct messages that wait for one of them.
+//! The table of one realtime connection's subscriptions.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use muster_protocol::realtime::namespace::SubscribeOptions;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::tasks::record::terms::Lane;
 use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
+use super::group_workers::{GroupWorker, GroupWorkerIdentity};
 use super::patterns::{Listening, PatternSubscription};
-use super::peer::Peer;
 use super::room::Room;
-use super::slots::Slots;
 use crate::ports::store::SubscriptionKey;
 use crate::presence::Tracked;
-use crate::queues::Caller;
 
-/// Subscriptions per connection.
-pub const CHANNELS_MAX: usize = 100;
-/// Bytes of direct messages held back until the peer has the member list.
-const HELD_BYTES_MAX: usize = 256 * 1024;
+/// How many subscriptions one connection may have.
+const SUBSCRIPTIONS_MAX: usize = 100;
+/// How many acknowledgements of unknown deliveries are exempt from the rate limit. A peer sends
+/// those for the messages that it received before it reconnected.
+const LATE_ACKS_MAX: u16 = 1_000;
 
-/// A connection's subscriptions and held direct messages.
 #[derive(Default)]
-pub(super) struct Channels {
-    pub list: Vec<Subscribed>,
+pub(super) struct SubscriptionTable {
+    entries: Vec<SubscriptionEntry>,
     last_generation: u32,
-    /// Lives from the first pattern subscription until the connection ends.
-    pub listening: Option<Arc<OnceCell<Listening>>>,
-    /// Number of live `Due` guards: member lists, or the welcome frame, not yet sent.
-    due: u32,
-    held: Option<Box<HeldMessages>>,
-    /// How many answers named a delivery that the connection did not hold.
-    pub late_answers: u16,
-    /// How many replies to interventions are exempt from the rate: one for each that the connection
-    /// was sent.
-    pub free_replies: u16,
+    /// Exists from the first pattern subscription until the connection ends.
+    pattern_feed: Option<Arc<OnceCell<Listening>>>,
+    /// How many acknowledgements have named a delivery that this connection had not claimed.
+    late_acks: u16,
 }
 
-#[derive(Default)]
-struct HeldMessages {
-    frames: Vec<Bytes>,
-    bytes: usize,
-}
-
-pub(super) struct Subscribed {
-    pub name: SmolStr,
-    /// Tells repeated subscriptions to one name apart.
+pub(super) struct SubscriptionEntry {
+    /// The name as the client sent it, including any options.
+    name: SmolStr,
+    /// Identifies the latest request for this name, so that an older request that is still in
+    /// progress cannot overwrite it.
     generation: u32,
-    pub target: Target,
+    pub target: SubscriptionTarget,
 }
 
-pub(super) enum Target {
-    /// The subscription is in progress.
+pub(super) enum SubscriptionTarget {
+    /// The subscription is still being set up.
     Pending,
-    Room(InRoom),
+    Room(RoomMembership),
     Pattern(PatternSubscription),
 }
 
-/// Room membership; dropping it leaves the room.
-pub(super) struct InRoom {
+/// A connection's membership in a room, which is this node's set of subscribers to one channel.
+/// Dropping it leaves the room.
+pub(super) struct RoomMembership {
     pub room: Arc<Room>,
-    pub id: u64,
-    /// The group's name and the membership in it.
-    pub shares: Option<Box<(String, Share)>>,
-    /// Set on a channel with history.
-    pub key: Option<Box<SubscriptionKey>>,
+    pub member_id: u64,
+    pub group: Option<Box<GroupMembership>>,
+    /// The key under which the position is saved, if the channel has history.
+    pub resume_key: Option<Box<SubscriptionKey>>,
 }
 
-/// How a group member receives its share of messages.
-pub(super) enum Share {
-    RoundRobin { _tracked: Tracked },
-    BySlots(Slots),
-}
-
-impl Subscribed {
-    fn slots(&self) -> Option<&Slots> {
-        let Target::Room(place) = &self.target else {
-            return None;
-        };
-        match &place.shares.as_ref()?.1 {
-            Share::BySlots(slots) => Some(slots),
-            Share::RoundRobin { .. } => None,
-        }
-    }
-}
-
-impl Drop for InRoom {
+impl Drop for RoomMembership {
     fn drop(&mut self) {
-        self.room.leave(self.id);
+        self.room.leave(self.member_id);
     }
 }
 
-pub(super) enum SubscribeStart {
-    New(u32),
-    /// Already subscribed, with this member id.
-    Again(Arc<Room>, u64),
+/// Membership in a group of subscribers that divide a channel's messages among themselves.
+pub(super) struct GroupMembership {
+    pub name: String,
+    pub delivery: GroupDeliveryMode,
 }
 
-impl Channels {
-    /// Holds a direct message while the peer may not know its sender yet. Returns the frames to
-    /// write now.
-    pub fn hold(&mut self, frame: &Bytes) -> Vec<Bytes> {
-        if self.due == 0 {
-            return vec![frame.clone()];
-        }
+pub(super) enum GroupDeliveryMode {
+    /// Publishers pick a member from presence, and expect no acknowledgement.
+    RoundRobin { _presence_entry: Tracked },
+    /// The member claims messages from the group's work queue.
+    WorkQueue(GroupWorker),
+}
 
-        let held = self.held.get_or_insert_default();
-        held.bytes += frame.len();
-        held.frames.push(frame.clone());
-        if held.bytes <= HELD_BYTES_MAX {
-            Vec::new()
-        } else {
-            self.release()
+/// How a subscription request relates to the connection's existing subscriptions.
+pub(super) enum SubscribeKind {
+    New {
+        generation: u32,
+    },
+    /// The connection is already in the room under this name, and stays there.
+    Repeated {
+        room: Arc<Room>,
+        member_id: u64,
+    },
+}
+
+impl SubscriptionEntry {
+    fn membership(&self) -> Option<&RoomMembership> {
+        match &self.target {
+            SubscriptionTarget::Room(membership) => Some(membership),
+            SubscriptionTarget::Pending | SubscriptionTarget::Pattern(_) => None,
         }
     }
 
-    fn release(&mut self) -> Vec<Bytes> {
-        self.held.take().map(|held| held.frames).unwrap_or_default()
+    fn group_worker(&self) -> Option<&GroupWorker> {
+        match &self.membership()?.group.as_ref()?.delivery {
+            GroupDeliveryMode::WorkQueue(worker) => Some(worker),
+            GroupDeliveryMode::RoundRobin { .. } => None,
+        }
+    }
+}
+
+impl SubscriptionTable {
+    pub fn names(&self) -> Vec<String> {
+        self.entries
+            .iter()
+            .map(|entry| entry.name.to_string())
+            .collect()
     }
 
-    /// Returns `Some(with_metadata)` if a pattern matches the channel, unless the peer already
-    /// receives its messages through a direct subscription.
-    pub fn wants(&self, channel: &str) -> Option<bool> {
-        let mut wanted = None;
-        for subscribed in &self.list {
-            match &subscribed.target {
-                Target::Pattern(pattern) if pattern.pattern.matches(channel) => {
-                    wanted = Some(wanted.unwrap_or(false) || pattern.with_metadata);
+    /// Returns `None` if no pattern matches the channel, or if the connection already receives all
+    /// of the channel's messages through an ordinary subscription. Otherwise, returns whether any
+    /// matching pattern asks for the senders' metadata.
+    pub fn match_patterns(&self, channel: &str) -> Option<bool> {
+        let mut with_metadata = None;
+        for entry in &self.entries {
+            match &entry.target {
+                SubscriptionTarget::Pattern(subscription)
+                    if subscription.pattern.matches(channel) =>
+                {
+                    with_metadata =
+                        Some(with_metadata.unwrap_or(false) || subscription.with_metadata);
                 }
-                Target::Room(place) if place.shares.is_none() && place.room.channel == channel => {
+                SubscriptionTarget::Room(membership)
+                    if membership.group.is_none() && membership.room.channel == channel =>
+                {
                     return None;
                 }
                 _ => {}
             }
         }
 
-        wanted
+        with_metadata
     }
 
-    /// The worker identities under which this connection holds group messages.
-    pub fn callers(&self) -> Vec<(Caller, Lane)> {
-        self.list
+    /// Returns the cell for the app-wide subscription that all of the connection's patterns share.
+    pub fn pattern_feed(&mut self) -> Arc<OnceCell<Listening>> {
+        self.pattern_feed.get_or_insert_default().clone()
+    }
+
+    pub fn group_workers(&self) -> Vec<GroupWorkerIdentity> {
+        self.entries
             .iter()
-            .filter_map(Subscribed::slots)
-            .map(Slots::caller)
+            .filter_map(SubscriptionEntry::group_worker)
+            .map(GroupWorker::identity)
             .collect()
     }
 
+    /// Counts an acknowledgement of an unknown delivery. Returns whether it is still exempt from
+    /// the rate limit.
+    pub fn count_late_ack(&mut self) -> bool {
+        self.late_acks = self.late_acks.saturating_add(1);
+        self.late_acks <= LATE_ACKS_MAX
+    }
+
+    /// Sets how many messages a group member may process at once.
     pub fn set_slots(&mut self, name: &str, slots: Option<usize>) {
-        if let Some((place, slots)) = self
-            .find(name)
-            .and_then(|subscribed| subscribed.slots())
-            .zip(slots)
+        if let Some(slots) = slots
+            && let Some(entry) = self.find(name)
+            && let Some(worker) = entry.group_worker()
         {
-            place.set(slots);
+            worker.set_slots(slots);
         }
     }
 
-    fn find(&mut self, name: &str) -> Option<&mut Subscribed> {
-        self.list
-            .iter_mut()
-            .find(|subscribed| subscribed.name == name)
+    fn find(&mut self, name: &str) -> Option<&mut SubscriptionEntry> {
+        self.entries.iter_mut().find(|entry| entry.name == name)
     }
 
-    /// Starts a subscription. Also returns the membership it replaces, for example when the group
-    /// changes.
+    /// Records a subscription request. If the request replaces a membership, for example to change
+    /// the group, that membership is returned so that the caller can drop it outside the lock.
     pub fn begin(
         &mut self,
         name: &SmolStr,
         options: &SubscribeOptions,
-    ) -> Result<(SubscribeStart, Target), Problem> {
+    ) -> Result<(SubscribeKind, Option<SubscriptionTarget>), Problem> {
         self.last_generation = self.last_generation.wrapping_add(1);
         let generation = self.last_generation;
-        if let Some(subscribed) = self.find(name) {
-            if let Target::Room(place) = &subscribed.target
-                && place.shares.as_ref().map(|shares| shares.0.as_str()) == options.group.as_deref()
-                && subscribed.slots().is_some() == options.slots.is_some()
-            {
-                return Ok((
-                    SubscribeStart::Again(place.room.clone(), place.id),
-                    Target::Pending,
+
+        if let Some(entry) = self.find(name) {
+            let mut replaced = None;
+            if let Some(membership) = entry.membership() {
+                let group_name = membership.group.as_ref().map(|group| group.name.as_str());
+                let is_same_mode = entry.group_worker().is_some() == options.slots.is_some();
+                if group_name == options.group.as_deref() && is_same_mode {
+                    let room = membership.room.clone();
+                    let member_id = membership.member_id;
+                    return Ok((SubscribeKind::Repeated { room, member_id }, None));
+                }
+
+                replaced = Some(std::mem::replace(
+                    &mut entry.target,
+                    SubscriptionTarget::Pending,
                 ));
             }
 
-            subscribed.generation = generation;
-            let left = match &subscribed.target {
-                Target::Room(_) => std::mem::replace(&mut subscribed.target, Target::Pending),
-                _ => Target::Pending,
-            };
-            return Ok((SubscribeStart::New(generation), left));
+            entry.generation = generation;
+            return Ok((SubscribeKind::New { generation }, replaced));
         }
 
-        if self.list.len() >= CHANNELS_MAX {
+        if self.entries.len() >= SUBSCRIPTIONS_MAX {
             return Err(Problem::ChannelLimitExceeded);
         }
-
-        if self.list.is_empty() {
-            // Most connections have one subscription.
-            self.list.reserve_exact(1);
+        if self.entries.is_empty() {
+            // Most connections have only one subscription.
+            self.entries.reserve_exact(1);
         }
 
-        self.list.push(Subscribed {
+        self.entries.push(SubscriptionEntry {
             name: name.clone(),
             generation,
-            target: Target::Pending,
+            target: SubscriptionTarget::Pending,
         });
-        Ok((SubscribeStart::New(generation), Target::Pending))
+        Ok((SubscribeKind::New { generation }, None))
     }
 
-    /// Returns a pending subscription unless it was cancelled or superseded.
-    pub fn wanted(&mut self, name: &str, generation: u32) -> Option<&mut Subscribed> {
+    /// Returns the entry of a request, unless the client has since unsubscribed or sent a newer
+    /// request for the same name.
+    pub fn current_entry(&mut self, name: &str, generation: u32) -> Option<&mut SubscriptionEntry> {
         self.find(name)
-            .filter(|subscribed| subscribed.generation == generation)
+            .filter(|entry| entry.generation == generation)
     }
 
-    /// Takes all subscriptions, which cancels those in progress. No frame is read after this, so
-    /// none begins.
-    pub fn end(&mut self) -> impl Sized + use<> {
-        self.held = None;
-        (std::mem::take(&mut self.list), self.listening.take())
+    /// Removes a subscription. The caller must drop the result outside the lock.
+    pub fn remove(&mut self, name: &str) -> Option<SubscriptionEntry> {
+        let index = self.entries.iter().position(|entry| entry.name == name)?;
+        Some(self.entries.swap_remove(index))
     }
-}
 
-/// Holds back direct messages until the peer has been sent what must precede them. Dropping the
-/// guard releases the messages.
-pub(super) struct Due(Arc<Peer>);
-
-impl Due {
-    pub fn new(peer: &Arc<Peer>) -> Self {
-        peer.channels.lock().due += 1;
-        Self(peer.clone())
+    /// Removes a subscription that is still pending, and keeps the order of the others.
+    pub fn remove_pending(&mut self, name: &str) {
+        self.entries.retain(|entry| entry.name != name);
     }
-}
 
-impl Drop for Due {
-    fn drop(&mut self) {
-        let mut channels = self.0.channels.lock();
-        channels.due -= 1;
-        if channels.due == 0 {
-            // Under the lock, so that nothing overtakes them.
-            channels
-                .release()
-                .iter()
-                .for_each(|frame| self.0.broadcast(frame));
+    /// Stops delivery on the channels with history, and returns the last sequence number that each
+    /// subscription has received.
+    pub fn leave_rooms_with_history(&self) -> Vec<(SubscriptionKey, u64)> {
+        let mut last_seqs = Vec::new();
+        for membership in self
+            .entries
+            .iter()
+            .filter_map(SubscriptionEntry::membership)
+        {
+            if let Some(key) = &membership.resume_key
+                && let Some(seq) = membership.room.leave_at(membership.member_id)
+            {
+                last_seqs.push((**key, seq));
+            }
         }
+        last_seqs
+    }
+
+    /// Removes all subscriptions, which also cancels the pending ones. The caller must drop the
+    /// result outside the lock.
+    pub fn take_all(&mut self) -> impl Sized + use<> {
+        (std::mem::take(&mut self.entries), self.pattern_feed.take())
     }
 }

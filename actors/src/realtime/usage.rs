@@ -1,8 +1,9 @@
-//! Meters each app's connections and its messages per calendar month.
+//! Counts each realtime app's connections and its messages per calendar month, and enforces the
+//! app's limits on both. It also caches the app settings that every message needs.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -13,15 +14,15 @@ use muster_protocol::realtime::namespace::{
 use muster_protocol::realtime::problem::Problem;
 use parking_lot::{Mutex, RwLock};
 
-use super::interventions::Questions;
 use super::node_requests::{NodeRequest, Nodes};
-use super::peer::Peer;
+use super::open_questions::OpenQuestionTracker;
 use crate::connections::{Connections, Place};
 use crate::context::Context;
 use crate::context::quotas::Quotas;
 use crate::ports::store::{AppUsage, StoreResult};
 
-/// Optional features enabled by a channel's namespace.
+/// The optional features of a channel. They are enabled by the channel's namespace, which is a set
+/// of settings for all channels with one name prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features {
     pub history: Option<Retention>,
@@ -29,9 +30,12 @@ pub struct Features {
     pub groups: bool,
 }
 
-/// An app's revision and its namespaces at that revision.
 #[derive(Default)]
-struct Namespaces(u64, Vec<Namespace>);
+struct Namespaces {
+    /// The revision of the app from which the namespaces were copied.
+    revision: u64,
+    list: Vec<Namespace>,
+}
 
 /// An app's usage counters and cached settings.
 #[derive(Default)]
@@ -46,17 +50,17 @@ pub struct Meter {
     messages_max: AtomicU64,
     /// Peak connection count recorded in the store.
     connections_most: AtomicU64,
-    /// Start of the month (Unix ms) that `written` and `connections_most` refer to.
+    /// The start of the month (Unix ms) to which the stored message count and the connection peak
+    /// belong.
     month: AtomicI64,
     namespaces: RwLock<Namespaces>,
     /// Whether the app may have open interventions.
-    pub(super) questions: Questions,
+    pub(super) questions: OpenQuestionTracker,
     is_bound: AtomicBool,
-    /// The connections on this node that have subscribed to a pattern.
-    pub(super) pattern_peers: Mutex<HashMap<u64, Weak<Peer>>>,
 }
 
-/// A message's part of the monthly quota, which is given back when the reservation is dropped.
+/// Reserves one message of the monthly quota. Dropping the reservation without charging it returns
+/// the message to the quota.
 pub(super) struct Reservation(Arc<Meter>);
 
 impl Reservation {
@@ -76,22 +80,23 @@ impl Meter {
         self.unwritten.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether the app is bound to agents.
+    /// Returns whether the app is bound to agents, which lets agents connect to it as peers.
     pub fn is_bound(&self) -> bool {
         self.is_bound.load(Ordering::Acquire)
     }
 
     pub fn features(&self, channel: &str) -> Features {
         let namespaces = self.namespaces.read();
-        let found = namespace::of(&namespaces.1, channel);
+        let found = namespace::of(&namespaces.list, channel);
         found.map_or_else(Features::default, |found| Features {
             history: found.history,
             groups: found.groups,
         })
     }
 
-    /// Splits a name into its channel and the options after a question mark. Where that part cannot
-    /// be read, it belongs to the channel's name, unless options have a meaning there.
+    /// Splits a name such as `jobs?group=a` into the channel and its subscription options. Invalid
+    /// options are an error if the channel has history or groups. Otherwise they are treated as
+    /// part of the channel's name.
     pub fn resolve<'a>(&self, name: &'a str) -> Result<(&'a str, SubscribeOptions), Problem> {
         match split_options(name) {
             Some((channel, options))
@@ -132,7 +137,7 @@ impl Meter {
             .or(Err(Problem::QuotaExceeded))
     }
 
-    /// For a message whose outcome is known only later. Call `check` first.
+    /// Reserves quota for a message that may still fail. Check the quota before calling this.
     pub(super) fn reserve(self: &Arc<Self>) -> Reservation {
         self.reserved.fetch_add(1, Ordering::Relaxed);
         Reservation(self.clone())
@@ -147,7 +152,7 @@ pub struct Meters {
     by_app: Mutex<HashMap<AppId, Arc<Meter>>>,
 }
 
-/// The id under which an app's connections are counted on all nodes.
+/// Returns the id under which the connection registry counts an app's connections.
 fn counted_as(app: AppId) -> CredentialId {
     CredentialId::from_bytes(*app.as_bytes())
 }
@@ -182,34 +187,38 @@ impl Meters {
 
     /// Makes each app's next connection check the store for open interventions.
     pub(super) fn forget_questions(&self) {
-        self.by_app
-            .lock()
-            .values()
-            .for_each(|meter| meter.questions.note());
+        for meter in self.by_app.lock().values() {
+            meter.questions.record_possible_question();
+        }
     }
 
-    /// Reserves a connection slot, or returns `None` if the app is at its limit.
+    /// Reserves a permit for one connection, or returns `None` if the app is at its limit.
     #[must_use]
-    pub fn place(&self, app: &App, otherwise_max: usize) -> Option<Place> {
+    pub fn place(&self, app: &App, default_max: usize) -> Option<Place> {
         self.configure(app);
-        let most = app
+        let connections_max = app
             .limits
             .connections_max
-            .map_or(otherwise_max, |most| most as usize);
-        self.connections.place_among_all(counted_as(app.id), most)
+            .map_or(default_max, |connections_max| connections_max as usize);
+        self.connections
+            .place_among_all(counted_as(app.id), connections_max)
     }
 
-    /// Makes an app's quota and namespaces apply on this node, where it may have no connection.
+    /// Applies an app's quota and namespaces on this node, and returns the app's meter.
     pub fn configure(&self, app: &App) -> Arc<Meter> {
-        let most = app.limits.messages_per_month_max.unwrap_or(u64::MAX);
+        let messages_max = app.limits.messages_per_month_max.unwrap_or(u64::MAX);
         let meter = self.of(app.id);
         meter.owner.get_or_init(|| app.owner);
-        meter.messages_max.store(most, Ordering::Relaxed);
-        let is_outdated = |known: &Namespaces| known.0 < app.revision;
+        meter.messages_max.store(messages_max, Ordering::Relaxed);
+
+        let is_outdated = |cached: &Namespaces| cached.revision < app.revision;
         if is_outdated(&meter.namespaces.read()) {
-            let mut known = meter.namespaces.write();
-            if is_outdated(&known) {
-                *known = Namespaces(app.revision, app.namespaces.clone());
+            let mut cached = meter.namespaces.write();
+            if is_outdated(&cached) {
+                *cached = Namespaces {
+                    revision: app.revision,
+                    list: app.namespaces.clone(),
+                };
                 meter.is_bound.store(app.is_bound, Ordering::Release);
             }
         }
@@ -223,18 +232,19 @@ impl Meters {
 
     /// Returns an app's usage and its current connection count on all nodes.
     pub async fn usage(&self, app: AppId) -> StoreResult<(AppUsage, usize)> {
-        let now = self.connections_here(app) + self.nodes.request(NodeRequest::Count(app)).await;
-        Ok((self.write_usage(app, now).await?, now))
+        let connections =
+            self.connections_here(app) + self.nodes.request(NodeRequest::Count(app)).await;
+        Ok((self.write_usage(app, connections).await?, connections))
     }
 
-    /// Writes app usage to the store. Call every second and at shutdown.
+    /// Writes the usage of all apps to the store. Call it every second and at shutdown.
     ///
     /// # Errors
-    /// The store is unavailable; the next call retries.
+    /// Fails if the store is unavailable. The next call writes the remaining usage.
     pub async fn flush(&self) -> StoreResult<()> {
         let apps: Vec<AppId> = {
             let mut meters = self.by_app.lock();
-            // Evict unused meters; they are reloaded on demand.
+            // Unused meters are evicted. They are created again when they are needed.
             meters.retain(|app, meter| {
                 Arc::strong_count(meter) > 1
                     || meter.unwritten.load(Ordering::Relaxed) > 0
@@ -248,8 +258,8 @@ impl Meters {
             let meter = self.of(app);
             let connections = self.connections.count_everywhere(counted_as(app));
             meter.set_month(month);
-            let is_more = connections as u64 > meter.connections_most.load(Ordering::Relaxed);
-            if is_more || meter.unwritten.load(Ordering::Relaxed) > 0 {
+            let is_new_peak = connections as u64 > meter.connections_most.load(Ordering::Relaxed);
+            if is_new_peak || meter.unwritten.load(Ordering::Relaxed) > 0 {
                 self.write_usage(app, connections).await?;
             }
         }
@@ -266,6 +276,7 @@ impl Meters {
         let sent = meter.unwritten.swap(0, Ordering::Relaxed);
         let month = self.context.environment.now().month().0;
         meter.set_month(month);
+
         match self
             .context
             .store

@@ -1,8 +1,9 @@
-//! The client protocol of hosted agents: the frames of every version of `AgentClient` and
-//! `useAgent`.
+//! Parses and encodes the frames between a hosted agent and its clients. The clients use
+//! Cloudflare's Agents SDK (`AgentClient` and `useAgent`), and every version of it is supported.
 //!
-//! Only a few text frames belong to the SDK; all others pass between the agent's code and the page.
-//! The oldest clients read and write state only as prefixed text.
+//! Only a few text frames belong to the SDK. All other frames are passed unchanged between the
+//! agent's code and the client. The oldest clients read and write the state only as text with a
+//! prefix.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +13,11 @@ use smol_str::SmolStr;
 
 use crate::base::json::{Json, without_lone_surrogates};
 
-/// The oldest clients' prefix for state frames.
+/// The prefix that the oldest clients use for state frames.
 const PREFIX: &str = "cf_agent_state:";
 /// The default error for a rejected state update.
 pub const REJECTED: &str = "State update rejected";
-/// The error for a call that was running on a lost host.
+/// The error for a call whose host (the process that runs the agent's code) was lost.
 pub const RESTARTED: &str = "The agent was restarted; the call may have run";
 /// The close reason when a client's message was lost with a host or node. The client reconnects
 /// automatically.
@@ -24,7 +25,7 @@ pub const MESSAGE_LOST: &str = "the agent was restarted; a message may have been
 /// The error when a class requires a credential and none was presented.
 pub const NEEDS_CREDENTIAL: &str = "this agent needs a key, token or session";
 
-/// A state beyond this size is skipped if it still waits when the next one comes.
+/// A state frame above this size is skipped if a newer state arrives before it has been sent.
 pub const LARGE_STATE_BYTES: usize = 16 * 1024;
 
 /// An SDK frame from a client.
@@ -44,7 +45,7 @@ pub enum ClientFrame {
         method: SmolStr,
         args: Json,
     },
-    /// A chat client asks for a stream to resume. There never is one.
+    /// A chat client asks whether there is a response stream to resume. The reply is always no.
     Resume { probe: Option<SmolStr> },
 }
 
@@ -54,22 +55,23 @@ fn string(raw: Option<&RawValue>) -> Option<SmolStr> {
         .map(SmolStr::from)
 }
 
-/// Parses a text frame. `None` for an application message, including one that only resembles an SDK
+/// Parses a text frame. Returns `None` for an application message, even if it resembles an SDK
 /// frame.
 #[must_use]
 pub fn read(text: &str) -> Option<ClientFrame> {
-    let (written, prefixed) = match text.strip_prefix(PREFIX) {
-        Some(written) => (written, true),
+    let (json, prefixed) = match text.strip_prefix(PREFIX) {
+        Some(json) => (json, true),
         None => (text, false),
     };
-    if !written.trim_start().starts_with('{') {
+    if !json.trim_start().starts_with('{') {
         return None;
     }
 
-    // Parse as JavaScript does, including escapes and duplicate keys. Otherwise a write could pass
-    // unchecked as a message, and code that relays messages would set its other clients' state.
-    let written = without_lone_surrogates(written);
-    let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&written).ok()?;
+    // The frame is parsed as JavaScript would parse it, including escapes and duplicate keys.
+    // Otherwise, a state write could pass unchecked as an application message. If the agent's code
+    // relayed that message, it would set the state of the other clients.
+    let json = without_lone_surrogates(json);
+    let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&json).ok()?;
     let field = |name: &str| fields.get(name).copied();
     if prefixed {
         return Some(ClientFrame::Write {
@@ -98,8 +100,8 @@ pub fn read(text: &str) -> Option<ClientFrame> {
     }
 }
 
-/// The first frame, which identifies the instance. With `state_follows`, the client waits for the
-/// state.
+/// Encodes the first frame, which identifies the instance. With `state_follows`, the client waits
+/// for the state.
 #[must_use]
 pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
     #[derive(Serialize)]
@@ -119,7 +121,7 @@ pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
     })
 }
 
-/// The state frame for newer clients.
+/// Encodes a state frame for newer clients.
 #[must_use]
 pub fn state(value: &Json) -> Json {
     join(&[
@@ -129,8 +131,8 @@ pub fn state(value: &Json) -> Json {
     ])
 }
 
-/// Whether a frame is a state beyond [`LARGE_STATE_BYTES`]. The SDK's own server writes the type
-/// last.
+/// Returns whether a frame is a state frame above [`LARGE_STATE_BYTES`]. Both field orders are
+/// recognised, because the SDK's own server code writes the type last.
 #[must_use]
 pub fn is_large_state(text: &str) -> bool {
     text.len() > LARGE_STATE_BYTES
@@ -140,13 +142,13 @@ pub fn is_large_state(text: &str) -> bool {
             || text.ends_with(r#","type":"cf_agent_state"}"#))
 }
 
-/// The state frame for the oldest clients. Not valid JSON.
+/// Encodes a state frame for the oldest clients. The result is not valid JSON.
 #[must_use]
 pub fn prefixed_state(value: &Json) -> String {
     [PREFIX, state(value).as_str()].concat()
 }
 
-/// The agent's MCP tool list, which is always empty.
+/// The frame that lists the agent's MCP servers and tools. The lists are always empty.
 pub const MCP: &str = r#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
 
 /// The frame that rejects a state update.
@@ -159,12 +161,12 @@ pub fn state_refused(error: &str) -> Json {
     ])
 }
 
-/// A call's final or partial result. `value` is `None` if the method returns nothing.
+/// Encodes a call's final or partial result. `value` is `None` if the method returns nothing.
 #[must_use]
-pub fn result(call: &str, value: Option<&Json>, is_last: bool) -> Json {
+pub fn result(call_id: &str, value: Option<&Json>, is_last: bool) -> Json {
     let head = format!(
         r#"{{"type":"rpc","id":{},"success":true,"done":{is_last}"#,
-        Json::of(call).as_str()
+        Json::of(call_id).as_str()
     );
     match value {
         Some(value) => join(&[head.as_bytes(), br#","result":"#, value.as_bytes(), b"}"]),
@@ -173,12 +175,12 @@ pub fn result(call: &str, value: Option<&Json>, is_last: bool) -> Json {
 }
 
 #[must_use]
-pub fn failure(call: &str, error: &str) -> Json {
-    let call = Json::of(call);
+pub fn failure(call_id: &str, error: &str) -> Json {
+    let call_id = Json::of(call_id);
     let error = Json::of(error);
     join(&[
         br#"{"type":"rpc","id":"#,
-        call.as_bytes(),
+        call_id.as_bytes(),
         br#","success":false,"error":"#,
         error.as_bytes(),
         b"}",
@@ -207,7 +209,8 @@ fn join(parts: &[&[u8]]) -> Json {
     Json::from_trusted_bytes(parts.concat().into())
 }
 
-/// Whether the text would crash a client: every SDK version throws on JSON `null`.
+/// Returns whether the text would crash a client. Every SDK version throws an exception on the JSON
+/// value `null`.
 #[must_use]
 pub fn crashes_clients(text: &str) -> bool {
     text.trim_matches([' ', '\t', '\n', '\r']) == "null"

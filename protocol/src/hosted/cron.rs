@@ -1,7 +1,8 @@
-//! Cron expressions, read as Cloudflare's Agents SDK reads them (npm `cron-schedule`).
+//! Evaluates the cron expressions of hosted agents' timers in the same way as Cloudflare's Agents
+//! SDK, which uses the npm package `cron-schedule`.
 //!
-//! Each field is rewritten as a plain list for `croner`, which finds the next run. A field with one
-//! of croner's own forms, such as `L` or `5#2`, is left as it is.
+//! Each field is rewritten as a plain list of values for the `croner` crate, which finds the next
+//! run. A field that uses croner's own syntax, such as `L` or `5#2`, is left unchanged.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use crate::base::time::Timestamp;
 struct Field {
     min: usize,
     max: usize,
-    /// The names of the values from 1 on.
+    /// The names of the values, starting with the value 1.
     names: &'static [&'static str],
 }
 
@@ -54,12 +55,13 @@ impl Field {
             .names
             .iter()
             .position(|name| name.eq_ignore_ascii_case(text))
-            .map(|place| place + 1);
+            .map(|index| index + 1);
         named
             .or_else(|| text.parse().ok())
             .filter(|value| (self.min..=self.max).contains(value))
     }
 
+    /// Expands one item of a comma-separated list, such as `1-10/2`.
     fn values(&self, item: &str) -> Option<Vec<usize>> {
         let (range, step) = item.split_once('/').unwrap_or((item, "1"));
         let step: usize = step.parse().ok().filter(|step| *step > 0)?;
@@ -69,6 +71,8 @@ impl Field {
             // The SDK ignores a step after a single value.
             None => return Some(vec![self.value(range)?]),
         };
+
+        // At the start of a range, Sunday counts as 0.
         let first = if *self == WEEKDAY && first == 7 && last != 7 {
             0
         } else {
@@ -77,8 +81,8 @@ impl Field {
         (first <= last).then(|| (first..=last).step_by(step).collect())
     }
 
-    /// A field with all its values becomes `*`, so that a full day field leaves the choice to the
-    /// weekday field, and vice versa.
+    /// Rewrites a field as a list of values. A field that has all values becomes `*`. If the day of
+    /// the month is unrestricted, only the weekday then decides, and vice versa.
     fn as_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
         let items: Vec<_> = text
@@ -114,17 +118,18 @@ fn for_croner(cron: &str) -> String {
     }
 }
 
-/// The next occurrence after `after`.
+/// Returns the first occurrence after `after`.
 pub(super) fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
-    let known = |error: &dyn std::fmt::Display| {
+    let invalid = |error: &dyn std::fmt::Display| {
         format!("the cron expression {cron:?} is invalid or has no future run: {error}")
     };
-    let parsed: Cron = for_croner(cron).parse().map_err(|error| known(&error))?;
+
+    let parsed: Cron = for_croner(cron).parse().map_err(|error| invalid(&error))?;
     let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or(
         "cannot compute the next run of the cron expression, because the start time is out of range",
     )?;
     let next = parsed
         .find_next_occurrence(&after, false)
-        .map_err(|error| known(&error))?;
+        .map_err(|error| invalid(&error))?;
     Ok(Timestamp::from_unix_ms(next.timestamp_millis()))
 }

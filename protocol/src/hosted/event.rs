@@ -1,4 +1,5 @@
-//! Events delivered to an instance: connections, messages, calls, timers, HTTP requests and tasks.
+//! The events that are delivered to an instance of a hosted agent: connections, messages, calls,
+//! timers, HTTP requests and tasks.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -35,8 +36,8 @@ impl From<Json> for Body {
 }
 
 impl Body {
-    /// Prefers text, which is cheaper for hosts, if the bytes are UTF-8 and fit a frame even when
-    /// fully escaped.
+    /// Returns a text body if the bytes are UTF-8 and would fit in a frame even when fully escaped.
+    /// Text is cheaper to handle for the process that runs the agent's code.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
@@ -63,7 +64,7 @@ impl Body {
         }
     }
 
-    /// `None` for a text body.
+    /// Returns `None` for a text body.
     #[must_use]
     pub fn as_base64(&self) -> Option<String> {
         match self {
@@ -90,14 +91,14 @@ pub struct Request {
     /// Excludes this server's own credentials.
     pub headers: Headers,
     pub body: Body,
-    /// The authenticated caller, if the class asks for one.
+    /// The authenticated caller, if the class requires a credential.
     pub caller: Option<Box<Caller>>,
-    /// Depth of nested agent calls; `None` for a request over HTTP.
+    /// How deeply calls between agents are nested, or `None` for a request from outside.
     pub level: Option<u8>,
 }
 
 impl Request {
-    /// Whether the request comes from neither the owner's code nor an authenticated caller.
+    /// Returns whether the request comes from neither another agent nor an authenticated caller.
     #[must_use]
     pub const fn is_anonymous(&self) -> bool {
         self.caller.is_none() && self.level.is_none()
@@ -144,7 +145,7 @@ pub struct Firing {
 pub enum Event {
     Connect(Headers),
     Message(Body),
-    /// A client requests this state.
+    /// A client asks to replace the state with this value.
     Write(#[serde(with = "as_bytes")] Json),
     /// A client calls a method.
     Call {
@@ -163,7 +164,8 @@ pub enum Event {
         method: SmolStr,
         #[serde(with = "as_bytes")]
         args: Json,
-        /// The arguments in the calling library's own form, which keeps what JSON cannot.
+        /// The arguments in the calling library's own encoding, which preserves values that JSON
+        /// cannot represent.
         #[serde(default)]
         clone: Option<String>,
     },
@@ -173,13 +175,14 @@ pub enum Event {
     Closed(Closed),
     /// An HTTP request.
     Request(Box<Request>),
-    /// A caller waits for the instance to start. Never sent to the host.
+    /// A caller is waiting for the instance to start. The agent's code never receives this event.
     Wake,
-    /// An administrator has deleted the instance from the store. Never sent to the host.
+    /// An administrator has deleted the instance from the store. The agent's code never receives
+    /// this event.
     Deleted,
-    /// A task for the marketplace agent that the instance represents.
+    /// A task for the Muster agent that the instance acts as.
     Task(#[serde(with = "as_bytes")] Json),
-    /// An event name and payload for that marketplace agent.
+    /// The name and payload of an event for that Muster agent, such as a new message.
     Notice(SmolStr, #[serde(with = "as_bytes")] Json),
 }
 
@@ -194,10 +197,10 @@ pub(super) fn weight_of(headers: &Headers) -> usize {
 }
 
 impl Event {
-    /// Approximate bytes of memory used while queued.
+    /// Returns the approximate memory, in bytes, that the event uses while it is queued.
     #[must_use]
     pub fn weight(&self) -> usize {
-        let held = match self {
+        let content_bytes = match self {
             Self::Connect(headers) => weight_of(headers),
             Self::Message(body) => body.as_bytes().len(),
             Self::Write(json) | Self::Task(json) | Self::Notice(_, json) => json.as_bytes().len(),
@@ -215,6 +218,6 @@ impl Event {
             }
             Self::Wake | Self::Deleted => 0,
         };
-        held + OWN_BYTES
+        content_bytes + OWN_BYTES
     }
 }

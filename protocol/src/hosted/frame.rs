@@ -1,7 +1,8 @@
-//! Frames between a host and the server: one JSON object per text message. Unknown fields are
-//! ignored.
+//! The frames between the server and a host, which is a process that runs the code of hosted
+//! agents. Each frame is one JSON object in a text message, and unknown fields are ignored.
 //!
-//! [`read`] parses a host's frames; [`event`] encodes an instance's events.
+//! A *run* is one stay of an agent's instance on a host. The server gives each run an id, and
+//! numbers the events that it sends within the run.
 
 mod event_frame;
 mod host_request;
@@ -24,23 +25,25 @@ use super::names::Key;
 use super::storage::{Answer, Pages};
 use crate::base::json::Json;
 
-/// The sub-protocol of a host's link.
+/// The WebSocket subprotocol of a host's connection.
 pub const SUBPROTOCOL: &str = "muster-host.1";
 
-/// A class declared by a host.
+/// A class of agents, as a host declares it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Class {
     pub class: SmolStr,
-    /// Whether a message in flight on a lost host is redelivered to the next.
+    /// Whether a client's message is delivered again if its host was lost while handling it.
     #[serde(default)]
     pub again: bool,
-    /// Whether all client text frames are application messages, never SDK frames.
+    /// Whether all text frames from clients are passed to the code, including the client SDK's own
+    /// frames.
     #[serde(default)]
     pub raw: bool,
-    /// Whether all clients are closed when a start is lost, for code that recovers by their reconnecting.
+    /// Whether all clients are closed when a run ends unexpectedly. Some code relies on its clients
+    /// reconnecting in order to recover.
     #[serde(default)]
     pub reset: bool,
-    /// The program that it is part of. Two programs cannot host a class at the same time.
+    /// The program that the class is part of. Two programs cannot host a class at the same time.
     #[serde(default)]
     pub project: Option<SmolStr>,
     /// Whether clients are told the instance's name.
@@ -48,13 +51,14 @@ pub struct Class {
     pub identity: bool,
     #[serde(default)]
     pub access: Access,
-    /// The instance that gets the tasks and notices of the host's agent.
+    /// The name of the instance that receives the tasks and notifications of the Muster agent whose
+    /// key the host uses.
     #[serde(default)]
     pub marketplace: Option<SmolStr>,
-    /// Maximum queued tasks that this instance runs concurrently.
+    /// How many queued tasks that instance runs at once.
     #[serde(default)]
     pub task_slots: usize,
-    /// Whether its code reads step records.
+    /// Whether the code supports step records, the saved progress of a task.
     #[serde(default)]
     pub records: bool,
 }
@@ -93,13 +97,13 @@ const fn yes() -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub classes: Vec<Class>,
-    /// Maximum instances on this host.
+    /// How many instances the host can run at once.
     pub slots: usize,
     /// The session to resume, and the number of frames the host received in it.
     pub resume: Option<(SmolStr, u64)>,
 }
 
-/// The recipients of an instance's message.
+/// The clients that receive a message, by client id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum To {
     One(u64),
@@ -113,7 +117,7 @@ pub struct Head {
     pub headers: Headers,
 }
 
-/// An event's output, whole or partial.
+/// The complete or partial output of an event's handler.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EventOutput {
     pub value: Option<Json>,
@@ -138,7 +142,7 @@ pub struct Decision {
 /// A host's frame about one of its instances.
 #[derive(Clone, Debug, PartialEq)]
 pub enum InstanceFrame {
-    /// Updates the profile of the client with this number.
+    /// Updates the profile of the client with this id.
     Connection(u64, Decision),
     /// The database has changed.
     Pages {
@@ -171,13 +175,14 @@ pub enum InstanceFrame {
     },
     /// The instance is idle.
     Idle,
-    /// The last frame of this start.
+    /// The last frame of this run.
     Stopped,
-    /// A request and its number.
+    /// A request to the server, with its id.
     Ask(u64, HostRequest),
 }
 
-/// A host's frame about a tunnel: a connection through its link, by which it is the client of an instance.
+/// A host's frame about a tunnel. A tunnel lets the host connect as a client to an instance, over
+/// its existing connection.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TunnelFrame {
     Open {
@@ -185,7 +190,7 @@ pub enum TunnelFrame {
         id: SmolStr,
     },
     Send(Body),
-    /// Asks for [`ToHost::TunnelReady`].
+    /// Asks the server to send [`ToHost::TunnelReady`] once the instance can accept more messages.
     Wait,
     Close {
         code: u16,
@@ -197,15 +202,15 @@ pub enum TunnelFrame {
 pub enum FromHost {
     /// The first frame.
     Hello(Hello),
-    /// The number of frames received.
+    /// The number of frames that the host has received.
     Ack(u64),
     /// The host is shutting down.
     Drain,
-    /// About an instance, by its number on this link.
+    /// A frame about an instance, with the id of its run.
     Of(u64, InstanceFrame),
-    /// About a tunnel, by the number that the host gave it.
+    /// A frame about a tunnel, with the number that the host gave the tunnel.
     Tunnel(u64, TunnelFrame),
-    /// A request from code outside any instance, and its number.
+    /// A request from code outside any instance, with its id.
     Ask(u64, HostRequest),
 }
 
@@ -230,7 +235,7 @@ pub enum ToHost<'a> {
         session: &'a str,
         /// Whether the requested session was resumed.
         resumed: bool,
-        /// Frames received by the server.
+        /// The number of frames that the server has received.
         got: u64,
         frame_bytes_max: usize,
         message_bytes_max: usize,
@@ -245,20 +250,21 @@ pub enum ToHost<'a> {
         #[serde(skip_serializing_if = "Option::is_none")]
         b64: Option<String>,
     },
-    /// The instance has room for more messages of this tunnel.
+    /// The instance can accept more messages from this tunnel.
     TunnelReady { s: u64 },
-    /// The host confirms the tunnel's end with a close of its own.
+    /// Closes a tunnel. The host confirms this by sending its own close frame.
     TunnelClose { s: u64, code: u16, reason: &'a str },
     /// The number of frames received by the server.
     Ack { got: u64 },
+    /// Starts a run of an instance.
     Start {
-        /// The instance's number on this link.
         i: u64,
         class: &'a str,
         name: &'a str,
-        /// Fencing token: of two concurrent starts, the store accepts writes only from the newer.
+        /// If two runs of an instance overlap, the store accepts writes only from the run with the
+        /// higher epoch.
         epoch: u64,
-        /// The instance's state; none if nothing is stored.
+        /// The instance's state, if it has ever stored one.
         #[serde(skip_serializing_if = "Option::is_none")]
         state: Option<&'a Json>,
         /// The number of connections in the following frames.
@@ -267,14 +273,14 @@ pub enum ToHost<'a> {
         pages: usize,
         /// Whether the instance has timers.
         timers: bool,
-        /// Passed by the caller that woke the instance.
+        /// The start parameters from the caller that woke the instance.
         #[serde(skip_serializing_if = "Option::is_none")]
         props: Option<&'a Json>,
     },
     /// Part of the instance's database.
     Pages {
         i: u64,
-        /// How many pages there are in all.
+        /// The total number of pages in the database.
         size: u32,
         /// Base64 content by page number.
         put: BTreeMap<u32, String>,
@@ -285,7 +291,7 @@ pub enum ToHost<'a> {
     Taken {
         i: u64,
         n: u64,
-        /// Since the previous `Taken`.
+        /// The bytes that were consumed since the previous such frame.
         bytes: usize,
     },
     /// The instance's existing connections.
@@ -293,10 +299,10 @@ pub enum ToHost<'a> {
     Stop {
         i: u64,
         why: StopReason,
-        /// Grace period for running handlers.
+        /// How long running handlers may take to finish.
         ms: u64,
     },
-    /// The response to request `q`.
+    /// The response to a request from the host.
     Answer {
         q: u64,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -310,18 +316,18 @@ pub enum ToHost<'a> {
 }
 
 impl<'a> ToHost<'a> {
-    /// The response to request `q`.
+    /// Builds the response to a request from the host.
     #[must_use]
-    pub fn answer(q: u64, answer: &'a Answer) -> Self {
-        match answer {
+    pub fn answer(request_id: u64, result: &'a Answer) -> Self {
+        match result {
             Ok(value) => Self::Answer {
-                q,
+                q: request_id,
                 value: value.clone(),
                 error: None,
                 retry: false,
             },
             Err(problem) => Self::Answer {
-                q,
+                q: request_id,
                 value: None,
                 error: Some(&problem.why),
                 retry: problem.retry,

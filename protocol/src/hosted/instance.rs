@@ -1,75 +1,95 @@
-//! An instance's lifecycle on its owner node, as a pure state machine.
+//! The lifecycle of one hosted agent instance on the node that owns it, as a pure state machine.
 //!
-//! The instance sleeps until an event arrives. The owner then finds a host, claims the next epoch
-//! and sends the host the stored state. Every failure is handled by restarting from that state, so
-//! no other coordination is needed.
+//! The instance sleeps until an event arrives. The owner node then finds a *host* (a process that
+//! runs the agent's code), claims the instance in the store, and sends the host the stored state.
+//! This begins a *run*. Each claim increments the instance's *epoch*, and the store rejects writes
+//! with an older epoch. Every failure is handled by starting a new run from the stored state, so no
+//! other coordination is needed.
+//!
+//! # Layout
+//! This file starts and ends runs. Each other job has its own type:
+//! * `queue`: the events that wait for a host; `clients`: the connected clients
+//! * `run`: the current run; `unapplied_frames`: its output that waits for the store
+//! * `start_attempts`: the search for a host; `store_access`: the store operation in progress
+//! * `dispatch` and `rejection`: the events on their way to the host; `host_frames`: its output
+//! * `effects`: what the caller must do; `dormant`: the compact form of a sleeping instance
 
 mod clients;
 mod dispatch;
 mod dormant;
+mod effects;
 mod host_frames;
 mod queue;
-mod starting;
-mod stopping;
-mod storing;
+mod rejection;
+mod run;
+mod start_attempts;
+mod store_access;
 #[cfg(test)]
 mod tests;
+mod unapplied_frames;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use self::clients::Client;
+use self::clients::InstanceClients;
+use self::dispatch::InstanceEventDispatcher;
 pub use self::dormant::Dormant;
-use self::queue::{Queue, Waiting};
-use self::storing::UnappliedFrames;
-use super::frame::{self, Call, Class, FromHost, InstanceFrame, ToHost};
+use self::effects::InstanceEffects;
+use self::host_frames::HostFrameHandler;
+use self::queue::{Queue, Source, Waiting};
+use self::run::{HostedRun, HostedRunPhase, MOVE_DURATION_MAX_MS};
+use self::start_attempts::StartAttempts;
+use self::store_access::InstanceStoreAccess;
+use super::client::MESSAGE_LOST;
+use super::edge::Profile;
+use super::event::{Closed, Event};
+use super::frame::{self, Call, Class, FromHost, HostRequest, InstanceFrame, StopReason, ToHost};
 use super::names::Key;
-use super::relay::{HostNews, HostOrder, Relayed, Visit};
+use super::relay::{Failure, HostNews, HostOrder, Numbered, Part, Relayed, Visit};
 use super::sizes::Sizes;
-use super::storage::{Answer, Job, Outcome};
-use crate::base::idempotency::Hash;
+use super::storage::{Answer, Claimed, Command, Job, Outcome};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 use crate::limits::Limits;
 
-/// Where an instance's code runs.
+/// The host on which an instance's code runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
+    /// The node that the host is connected to.
     pub node: NodeKey,
-    /// The host's session there.
+    /// Identifies the host on that node.
     pub session: SmolStr,
-    /// The number of this start.
+    /// The id of the run.
     pub start: u64,
-    /// The class as this host describes it.
+    /// The class as this host declares it.
     pub class: Class,
 }
 
 /// An input to the state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// From a client or caller on the given node.
+    /// A message from a client or a caller on the given node.
     Visit(NodeKey, Visit),
-    /// The answer to [`Effect::FindHost`].
+    /// The result of [`Effect::FindHost`].
     Placed(Box<Placement>),
     /// A host may have become available.
     HostsChanged,
-    /// An update from the host's node, with the start number.
+    /// A run's id, and an update from the node of the run's host.
     Host(u64, HostNews),
-    /// An already parsed frame, with its start number and size in bytes.
+    /// A run's id, a parsed frame from a host on this node, and the frame's size in bytes.
     InstanceFrame(u64, InstanceFrame, usize),
-    /// The answer to [`Effect::Store`].
+    /// The result of [`Effect::Store`].
     Stored(Outcome),
-    /// The result of [`Effect::Call`], with the start and request numbers.
+    /// The run id, the request id and the result of an [`Effect::Call`].
     Answered(u64, u64, Answer),
-    /// Whether this node is the owner.
+    /// This node has become the instance's owner (`true`), or has stopped being its owner.
     Owned(bool),
     /// A node is down, or messages to and from it may have been lost.
     NodeLost(NodeKey),
-    /// Another node may have owned the instance in the meantime.
+    /// Another node may have run the instance in the meantime, so the store must be checked.
     Doubt,
-    /// The [`Instance::due_ms`] deadline has passed.
+    /// The deadline from [`Instance::due_ms`] has passed.
     Time,
 }
 
@@ -77,55 +97,16 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     Send(NodeKey, Relayed),
-    /// Find a host now, or report when one may be available.
+    /// Find a host now, or report when a host may have become available.
     FindHost,
-    /// No host is needed any more.
+    /// The instance no longer needs a host.
     StopWaiting,
     Store(Job),
-    /// Call another agent. Carries the start and request numbers.
+    /// Call another agent. The numbers are the run id and the request id.
     Call(u64, u64, Box<Call>),
-    /// Close a client's socket, even if its node reconnects only later: the agent's code is told
-    /// that it left.
+    /// Close a client's socket on the given node, even if that node can be reached only later. The
+    /// agent's code has been told that the client left.
     Expel(NodeKey, u64),
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Phase {
-    #[default]
-    Claiming,
-    /// `onStart` runs.
-    Starting,
-    Awake,
-    /// The host must confirm the stop by this deadline.
-    Stopping(u64),
-    /// The host is lost. Frames already received still apply and are waiting for the store.
-    Lost,
-}
-
-/// State that exists only while the instance is placed on a host.
-#[derive(Debug, Default)]
-struct Run {
-    phase: Phase,
-    /// 0 until the instance is claimed.
-    epoch: u64,
-    /// The committed state, which clients see.
-    state: Option<Json>,
-    /// Events in flight on the host, by number.
-    sent: BTreeMap<u64, Waiting>,
-    /// The events in `sent` whose answer has begun. An answer may go on for hours, so these leave
-    /// their slots to other events.
-    streaming: BTreeSet<u64>,
-    numbers: u64,
-    held: UnappliedFrames,
-    /// Bytes received from the host and not yet acknowledged to its node.
-    heard_bytes: usize,
-    /// Pending calls to other agents.
-    calls: usize,
-    is_host_full: bool,
-    is_host_draining: bool,
-    /// When the instance began waiting for an idle moment to stop.
-    leaving_since_ms: Option<u64>,
-    is_deleted: bool,
 }
 
 #[derive(Debug)]
@@ -133,206 +114,631 @@ pub struct Instance {
     key: Key,
     limits: Arc<Limits>,
     now_ms: u64,
-    out: Vec<Effect>,
     is_owner: bool,
-    is_seeking: bool,
-    placement: Option<Box<Placement>>,
-    run: Run,
-    /// Whether a store job is in progress.
-    is_busy: bool,
-    /// The epoch of a start that may have left an empty row.
-    cleanup_epoch: Option<u64>,
-    doubt: Reread,
-    /// Hash of the state that clients had when the last start ended.
-    shown: Option<Hash>,
-    failed_starts: u32,
-    retry_at_ms: u64,
     queue: Queue,
-    /// Boxed: a B-tree node allocates eleven slots, and most instances have one client.
-    clients: BTreeMap<u64, Box<Client>>,
-    /// Clients whose sockets are not read.
-    paused: BTreeSet<u64>,
-    /// Clients that need the current state.
-    stale: BTreeSet<u64>,
-    /// Deadlines for resending the state to clients whose write may have crossed an update.
-    mixed_up: VecDeque<(u64, u64)>,
-    /// Deadlines after which the clients of a lost node count as disconnected.
-    absent: VecDeque<(u64, u64)>,
-}
-
-/// Whether state and ownership must be reread from the store before more events go to the host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reread {
-    None,
-    Raised,
-    Reading,
+    clients: InstanceClients,
+    run: HostedRun,
+    start_attempts: StartAttempts,
+    store: InstanceStoreAccess,
+    effects: InstanceEffects,
 }
 
 impl Instance {
+    /// The longest time that an instance takes to leave a node or a host.
+    pub const LEAVES_WITHIN_MS: u64 = MOVE_DURATION_MAX_MS;
+
     #[must_use]
     pub fn new(key: Key, limits: Arc<Limits>, is_owner: bool) -> Self {
         Self {
             key,
             limits,
             now_ms: 0,
-            out: Vec::new(),
             is_owner,
-            is_seeking: false,
-            placement: None,
-            run: Run::default(),
-            is_busy: false,
-            cleanup_epoch: None,
-            doubt: Reread::None,
-            shown: None,
-            failed_starts: 0,
-            retry_at_ms: 0,
             queue: Queue::default(),
-            clients: BTreeMap::new(),
-            paused: BTreeSet::new(),
-            stale: BTreeSet::new(),
-            mixed_up: VecDeque::new(),
-            absent: VecDeque::new(),
+            clients: InstanceClients::default(),
+            run: HostedRun::default(),
+            start_attempts: StartAttempts::default(),
+            store: InstanceStoreAccess::default(),
+            effects: InstanceEffects::default(),
         }
     }
 
-    /// Whether the instance is inactive until the next input.
+    /// Returns whether the instance has nothing to do until the next input.
     #[must_use]
     pub fn is_asleep(&self) -> bool {
-        self.placement.is_none() && !self.is_busy && self.due_ms().is_none()
+        !self.run.is_placed() && !self.store.is_busy() && self.due_ms().is_none()
     }
 
-    /// Whether the instance can be dropped.
+    /// Returns whether the instance can be dropped.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.is_asleep() && self.clients.is_empty() && self.queue.is_empty()
     }
 
-    /// When [`Input::Time`] is due next.
+    /// Returns the time at which the instance next needs [`Input::Time`].
     #[must_use]
     pub fn due_ms(&self) -> Option<u64> {
-        let retry = Some(self.retry_at_ms).filter(|at| *at > self.now_ms);
-        let mixed_up = self.mixed_up.front().map(|(at, _)| *at);
-        let absent = self
-            .absent
-            .front()
-            .filter(|_| self.is_owner)
-            .map(|(at, _)| *at);
-        [
-            retry,
-            self.stop_due_ms(),
+        let unreachable_due_ms = if self.is_owner {
+            self.clients.unreachable_due_ms()
+        } else {
+            None
+        };
+        let deadlines = [
+            self.start_attempts.due_ms(self.now_ms),
+            self.run.stop_due_ms(self.now_ms),
             self.queue.due_ms(),
-            mixed_up,
-            absent,
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+            self.clients.resend_due_ms(),
+            unreachable_due_ms,
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Applies an input and returns its effects.
     #[must_use]
     pub fn take(&mut self, input: Input, now_ms: u64) -> Vec<Effect> {
         self.now_ms = now_ms;
-        let current = self.start();
+        let current_run_id = self.run.id();
+
         match input {
-            Input::Visit(node, visit) => self.visited(node, visit),
-            Input::Placed(placement) => self.placed(placement),
-            Input::HostsChanged => self.is_seeking = false,
-            Input::Host(start, news) if start == current => self.hear_of_host(news),
-            Input::InstanceFrame(start, spoken, bytes) if start == current => {
-                self.hear(spoken, bytes)
+            Input::Visit(node, message) => self.handle_edge_message(node, message),
+            Input::Placed(placement) => self.begin_run(placement),
+            Input::HostsChanged => self.start_attempts.end_search(),
+            Input::Host(run_id, update) if run_id == current_run_id => {
+                self.handle_host_update(update)
             }
-            Input::Answered(start, question, answer) if start == current => {
-                self.run.calls -= 1;
-                self.tell(&ToHost::answer(question, &answer));
+            Input::InstanceFrame(run_id, frame, bytes) if run_id == current_run_id => {
+                self.receive_frame(frame, bytes)
             }
+            Input::Answered(run_id, request_id, result) if run_id == current_run_id => {
+                self.run.calls_in_progress -= 1;
+                self.run
+                    .send_frame(&ToHost::answer(request_id, &result), &mut self.effects);
+            }
+            // These inputs belong to an earlier run.
             Input::Host(..) | Input::InstanceFrame(..) | Input::Answered(..) => {}
-            Input::Stored(outcome) => self.stored(outcome),
+            Input::Stored(result) => self.handle_store_result(result),
             Input::Owned(is_owner) => self.is_owner = is_owner,
-            Input::NodeLost(node) => self.node_lost(&node),
-            Input::Doubt => self.doubt = Reread::Raised,
-            Input::Time => {
-                self.refuse_expired();
-                self.run_client_deadlines();
-            }
+            Input::NodeLost(node) => self.handle_node_lost(&node),
+            Input::Doubt => self.store.require_verification(),
+            Input::Time => self.handle_deadlines(),
         }
 
-        self.go_on();
-        std::mem::take(&mut self.out)
+        self.advance();
+        self.effects.take()
     }
 
-    /// Acknowledges frames so that the host's node keeps reading. Called once per batch of inputs.
+    /// Acknowledges the host's frames, so that the host's node keeps reading. Call it once after
+    /// each batch of inputs.
     #[must_use]
     pub fn receipt(&mut self) -> Option<Effect> {
-        let bytes = Some(std::mem::take(&mut self.run.heard_bytes)).filter(|bytes| *bytes > 0)?;
-        self.order(HostOrder::Heard(bytes));
-        std::mem::take(&mut self.out).pop()
+        let bytes = std::mem::take(&mut self.run.unacknowledged_bytes);
+        if bytes == 0 {
+            return None;
+        }
+
+        self.run
+            .send_command(HostOrder::Heard(bytes), &mut self.effects);
+        self.effects.take().pop()
     }
 
-    fn hear_of_host(&mut self, news: HostNews) {
-        match news {
-            HostNews::Said(text) => {
-                if let Ok(FromHost::Of(_, spoken)) = frame::read(&text, Sizes::UNCHECKED) {
-                    self.hear(spoken, text.len());
-                }
-            }
-            HostNews::Lost => self.host_lost(),
-            HostNews::Drains => self.run.is_host_draining = true,
-            HostNews::Room(has_room) => self.run.is_host_full = !has_room,
+    /// Shuts the instance down after an internal error. It turns away all later clients and
+    /// callers.
+    #[must_use]
+    pub fn fail(&mut self) -> Vec<Effect> {
+        self.abort_run();
+        self.clients
+            .dismiss_all(1011, "internal server error", &mut self.effects);
+        self.take(Input::Owned(false), self.now_ms)
+    }
+
+    /// Returns the compact form if the instance has nothing to remember except its clients. The
+    /// caller must then drop the instance.
+    pub fn make_dormant(&mut self) -> Option<Dormant> {
+        let has_only_clients = self.is_owner
+            && !self.start_attempts.has_failures()
+            && self.store.is_verified()
+            && self.is_asleep()
+            && self.queue.is_empty();
+        has_only_clients.then(|| Dormant(self.clients.take_compact()))
+    }
+
+    fn dispatcher(&mut self) -> InstanceEventDispatcher<'_> {
+        InstanceEventDispatcher {
+            limits: &self.limits,
+            now_ms: self.now_ms,
+            queue: &mut self.queue,
+            clients: &mut self.clients,
+            run: &mut self.run,
+            effects: &mut self.effects,
+        }
+    }
+
+    fn frame_handler(&mut self) -> HostFrameHandler<'_> {
+        HostFrameHandler {
+            key: &self.key,
+            limits: &self.limits,
+            now_ms: self.now_ms,
+            queue: &mut self.queue,
+            clients: &mut self.clients,
+            run: &mut self.run,
+            effects: &mut self.effects,
         }
     }
 
     /// Advances the state machine as far as possible.
-    fn go_on(&mut self) {
+    fn advance(&mut self) {
         self.stop_if_due();
-        // Read before the next write: continuous writes would starve the read.
-        self.resolve_doubt();
-        self.catch_up();
+        // The read goes before the next write, because continuous writes would otherwise starve it.
+        self.synchronize_state();
+        self.apply_stored_frames();
         self.stop_if_due();
-        if self.placement.is_none() && !self.is_owner {
-            self.hand_over();
+
+        if !self.run.is_placed() && !self.is_owner {
+            self.dispatcher().hand_over();
+            self.store.cancel_verification();
+            self.start_attempts.clear_delay();
         }
 
-        self.resolve_doubt();
+        self.synchronize_state();
         self.start_if_needed();
-        self.dispatch();
-        self.resume_clients();
+        if self.store.is_verified() {
+            self.dispatcher().dispatch();
+        }
+        self.dispatcher().resume_clients();
     }
 
-    /// The current start number; 0, which is never assigned, while asleep.
-    fn start(&self) -> u64 {
-        self.placement
-            .as_ref()
-            .map_or(0, |placement| placement.start)
-    }
-
-    fn class_is(&self, what: impl FnOnce(&Class) -> bool) -> bool {
-        self.placement
-            .as_ref()
-            .is_some_and(|placement| what(&placement.class))
-    }
-
-    fn order(&mut self, order: HostOrder) {
-        if let Some(Placement {
-            node,
-            session,
-            start,
-            ..
-        }) = self.placement.as_deref()
-        {
-            self.out.push(Effect::Send(
-                node.clone(),
-                Relayed::Host(session.clone(), *start, order),
-            ));
+    fn handle_edge_message(&mut self, node: NodeKey, message: Visit) {
+        match message {
+            Visit::Join(client_id, profile) => self.add_client(node, client_id, *profile),
+            Visit::Event(client_id, _) if !self.clients.contains(client_id) => {}
+            Visit::Event(client_id, event) if matches!(event.event, Event::Closed(_)) => {
+                self.handle_disconnect(client_id, event);
+            }
+            Visit::Event(client_id, event) => {
+                self.dispatcher().accept_client_event(client_id, event)
+            }
+            Visit::Ask(request_id, request) if request.event == Event::Deleted && self.is_owner => {
+                self.dispatcher().clear_after_deletion();
+                self.abort_run();
+                self.effects
+                    .respond(&Source::Asker(node, request_id), Part::End);
+            }
+            Visit::Ask(request_id, request) => {
+                self.dispatcher().accept_request(node, request_id, *request)
+            }
+            Visit::Taken(request_id, bytes) => {
+                self.dispatcher()
+                    .forward_read_progress(&Source::Asker(node, request_id), bytes);
+            }
+            Visit::GivenUp(request_id) => {
+                let caller = Source::Asker(node, request_id);
+                self.dispatcher().cancel(|source| *source == caller);
+            }
         }
     }
 
-    fn tell(&mut self, frame: &ToHost<'_>) {
-        self.order(HostOrder::Tell(frame.text()));
+    fn add_client(&mut self, node: NodeKey, client_id: u64, profile: Profile) {
+        if self.clients.contains(client_id) {
+            // The client's node lost its link to this node, so the client has missed some output.
+            return self
+                .clients
+                .close(client_id, 1012, MESSAGE_LOST, &mut self.effects);
+        }
+
+        // A client that the code already knows has come from the instance's previous owner.
+        let is_returning = profile.is_greeted || profile.is_inside;
+        if is_returning {
+            self.store.require_verification();
+        }
+        if profile.is_inside && self.run.phase != HostedRunPhase::NotStarted {
+            for frame in frame::connections(self.run.id(), [(client_id, &profile)]) {
+                self.run
+                    .send_command(HostOrder::Tell(frame), &mut self.effects);
+            }
+        }
+        self.clients.insert(client_id, node, profile, is_returning);
+
+        let clients_max = self.limits.hosted_connections_max;
+        if !is_returning && self.clients.len() > clients_max {
+            let reason = format!("an agent can have at most {clients_max} connections");
+            self.clients
+                .dismiss(client_id, 1013, &reason, &mut self.effects);
+        }
     }
 
-    fn ask_store(&mut self, job: Job) {
-        self.is_busy = true;
-        self.out.push(Effect::Store(job));
+    fn handle_disconnect(&mut self, client_id: u64, close_event: Numbered) {
+        let is_start_blocked =
+            self.start_attempts.is_searching() || self.start_attempts.is_delayed(self.now_ms);
+        self.dispatcher()
+            .accept_disconnect(client_id, close_event, is_start_blocked);
+    }
+
+    fn handle_node_lost(&mut self, node: &NodeKey) {
+        self.clients.mark_node_lost(node, self.now_ms);
+        self.dispatcher().cancel(
+            |source| matches!(source, Source::Asker(caller_node, _) if caller_node == node),
+        );
+
+        let has_host_there = self
+            .run
+            .placement
+            .as_ref()
+            .is_some_and(|placement| placement.node == *node);
+        if has_host_there {
+            self.handle_host_lost();
+        }
+    }
+
+    fn handle_deadlines(&mut self) {
+        let is_waiting_for_host = self.start_attempts.is_searching();
+        self.dispatcher().reject_expired(is_waiting_for_host);
+        self.clients.mark_due_resends(self.now_ms);
+
+        // If the instance is moving, the new owner may be able to reach the clients of a lost node.
+        while self.is_owner
+            && let Some(client_id) = self.clients.pop_unreachable(self.now_ms)
+        {
+            let Some(client) = self.clients.get(client_id) else {
+                continue;
+            };
+
+            self.effects
+                .push(Effect::Expel(client.node.clone(), client_id));
+            let close_event = Numbered {
+                seq: 0,
+                event: Event::Closed(Closed::abnormal()),
+                again: false,
+            };
+            self.handle_disconnect(client_id, close_event);
+        }
+    }
+
+    fn start_if_needed(&mut self) {
+        if self.queue.is_empty() {
+            self.start_attempts.cancel_search(&mut self.effects);
+        }
+        if self.run.is_placed() || self.store.is_busy() {
+            return;
+        }
+
+        if let Some(epoch) = self.store.cleanup_epoch.take() {
+            self.store.begin(Job::Tidy(epoch), &mut self.effects);
+        } else if !self.queue.is_empty() {
+            self.start_attempts.search(self.now_ms, &mut self.effects);
+        }
+    }
+
+    /// Reserves a slot on the chosen host, and claims the instance in the store.
+    fn begin_run(&mut self, placement: Box<Placement>) {
+        self.start_attempts.end_search();
+        self.run.placement = Some(placement);
+        self.run
+            .send_command(HostOrder::Place(self.key.clone()), &mut self.effects);
+        self.store.begin(Job::Claim, &mut self.effects);
+    }
+
+    /// Sends the host everything that it needs to start the instance.
+    fn start_on_host(&mut self, claimed: Claimed) {
+        let Claimed {
+            epoch,
+            state,
+            pages,
+            has_timers,
+        } = claimed;
+        let Some(class) = self.run.class() else {
+            // The run ended while the claim was in progress.
+            self.store.cleanup_epoch = state.is_none().then_some(epoch);
+            return;
+        };
+
+        self.clients.apply_class(class, &mut self.effects);
+        self.clients
+            .send_stored_state(state.as_ref(), self.now_ms, &mut self.effects);
+
+        let run_id = self.run.id();
+        let connected_clients = self.clients.connected_profiles();
+        let start = ToHost::Start {
+            i: run_id,
+            class: &self.key.class,
+            name: &self.key.name,
+            epoch,
+            state: state.as_ref(),
+            props: self.queue.props(),
+            connections: connected_clients.len(),
+            pages: pages.put.len(),
+            timers: has_timers,
+        };
+
+        let mut frames = vec![start.text()];
+        frames.extend(frame::connections(run_id, connected_clients));
+        frames.extend(frame::pages(run_id, &pages));
+        for frame in frames {
+            self.run
+                .send_command(HostOrder::Tell(frame), &mut self.effects);
+        }
+
+        self.run.phase = HostedRunPhase::Starting;
+        self.run.epoch = epoch;
+        self.run.state = state;
+    }
+
+    /// Handles the result of the agent's `onStart` handler. A failed start is retried after a
+    /// delay.
+    fn handle_start_result(&mut self, has_succeeded: bool) {
+        if has_succeeded {
+            self.start_attempts.record_success();
+            if self.run.phase == HostedRunPhase::Starting {
+                self.run.phase = HostedRunPhase::Running;
+            }
+            return;
+        }
+
+        self.end_run();
+        let has_failed_too_often = self.start_attempts.record_failure(self.now_ms);
+        if has_failed_too_often {
+            self.dispatcher().reject_queued(
+                |_| true,
+                Failure::NoStart,
+                "the agent could not be started",
+            );
+        }
+    }
+
+    fn handle_host_update(&mut self, update: HostNews) {
+        match update {
+            HostNews::Said(text) => {
+                if let Ok(FromHost::Of(_, frame)) = frame::read(&text, Sizes::UNCHECKED) {
+                    self.receive_frame(frame, text.len());
+                }
+            }
+            HostNews::Lost => self.handle_host_lost(),
+            HostNews::Drains => self.run.is_host_draining = true,
+            HostNews::Room(has_capacity) => self.run.is_host_full = !has_capacity,
+        }
+    }
+
+    fn receive_frame(&mut self, frame: InstanceFrame, bytes: usize) {
+        self.run.unacknowledged_bytes += bytes;
+        if matches!(
+            self.run.phase,
+            HostedRunPhase::NotStarted | HostedRunPhase::HostLost
+        ) {
+            return;
+        }
+
+        self.run.unapplied.push(frame, bytes);
+        if self.run.unapplied.bytes() > self.limits.hosted_unstored_bytes_max {
+            self.abort_run();
+        }
+    }
+
+    /// Applies the host's frames up to the first change that is not yet stored, and starts storing
+    /// that change.
+    fn apply_stored_frames(&mut self) {
+        loop {
+            if self.run.unapplied.is_waiting_for_store() && !self.run.is_deleted {
+                if !self.store.is_busy() {
+                    let operation = self.run.next_store_operation();
+                    self.store.begin(operation, &mut self.effects);
+                }
+                return;
+            }
+
+            let Some(frame) = self.run.unapplied.pop() else {
+                return;
+            };
+            self.apply_frame(frame);
+        }
+    }
+
+    fn apply_frame(&mut self, frame: InstanceFrame) {
+        match frame {
+            // Event 0 is the start of the instance.
+            InstanceFrame::Done { event: 0, result } => self.handle_start_result(result.is_ok()),
+            InstanceFrame::Idle => {
+                let is_still_idle = self.run.phase == HostedRunPhase::Running
+                    && self.run.in_flight.is_empty()
+                    && self.queue.is_empty();
+                if is_still_idle {
+                    self.run
+                        .stop(StopReason::Idle, self.now_ms, &mut self.effects);
+                }
+            }
+            InstanceFrame::Stopped if self.run.phase == HostedRunPhase::HostLost => {
+                self.end_lost_run()
+            }
+            InstanceFrame::Stopped => self.end_run(),
+            output => self.frame_handler().apply(output),
+        }
+    }
+
+    /// Handles the result of a store operation. No run begins while an operation is in progress, so
+    /// the result belongs to the current run, if there is one.
+    fn handle_store_result(&mut self, result: Outcome) {
+        self.store.record_finished();
+        match result {
+            Outcome::Claimed(claimed) => self.start_on_host(*claimed),
+            Outcome::Written => self.run.unapplied.finish_save(),
+            Outcome::Answered(result) => self.handle_command_result(&result),
+            Outcome::Read(row) => self.verify_against_store(row),
+            Outcome::Fenced => {
+                self.abort_run();
+                // Without a delay, two nodes that both believe that they are the owner would take
+                // the instance from each other in a tight loop.
+                self.start_attempts.delay(self.now_ms);
+            }
+            Outcome::OverQuota => {
+                self.end_run();
+                self.dispatcher().reject_queued(
+                    |_| true,
+                    Failure::NotRun,
+                    "the agent cannot be created, because the owner's stored data has reached its quota",
+                );
+            }
+            Outcome::Full => {
+                self.end_run();
+                self.dispatcher().reject_queued(
+                    |_| true,
+                    Failure::NotRun,
+                    "this class has reached its limit of agent instances. Delete unused \
+                     instances, or ask the operator to raise the limit",
+                );
+            }
+            Outcome::Away => {
+                if self.run.phase == HostedRunPhase::NotStarted {
+                    self.end_run();
+                }
+                self.store.retry_verification();
+                self.start_attempts.delay(self.now_ms);
+            }
+        }
+    }
+
+    /// Passes the result of a store command to the code that requested it.
+    fn handle_command_result(&mut self, result: &Answer) {
+        let Some(InstanceFrame::Ask(request_id, HostRequest::Store(command))) =
+            self.run.unapplied.pop()
+        else {
+            return;
+        };
+
+        self.run
+            .send_frame(&ToHost::answer(request_id, result), &mut self.effects);
+        if result.is_err() {
+            return;
+        }
+
+        let changed_timer_id = match command {
+            Command::Delete => return self.handle_deleted_by_code(),
+            Command::Cancel(timer_id) => Some(timer_id),
+            Command::Schedule(request) => request.id,
+            Command::Schedules(..) => None,
+        };
+
+        // The old version of the timer may already be queued, especially if it woke the instance.
+        if let Some(timer_id) = changed_timer_id {
+            self.dispatcher().reject_queued(
+                |queued: &Waiting| matches!(&queued.event, Event::Timer(firing) if firing.timer.id == timer_id),
+                Failure::NotRun,
+                "the timer was changed while it was waiting to run, so this run was skipped",
+            );
+        }
+    }
+
+    fn handle_deleted_by_code(&mut self) {
+        self.run.is_deleted = true;
+        self.run.state = None;
+        self.dispatcher().clear_after_deletion();
+        if matches!(
+            self.run.phase,
+            HostedRunPhase::Starting | HostedRunPhase::Running
+        ) {
+            self.run
+                .stop(StopReason::Deleted, self.now_ms, &mut self.effects);
+        }
+    }
+
+    /// Sends the state to the clients that need it. If the state is not loaded or may be out of
+    /// date, it is read from the store first.
+    fn synchronize_state(&mut self) {
+        if self.store.is_verified() && self.clients.has_stale() {
+            if self.run.phase == HostedRunPhase::NotStarted {
+                self.store.require_verification();
+            } else {
+                self.clients.send_state_to_stale(
+                    self.run.state.as_ref(),
+                    self.now_ms,
+                    &mut self.effects,
+                );
+            }
+        }
+
+        if !self.start_attempts.is_delayed(self.now_ms) {
+            self.store.begin_verification(&mut self.effects);
+        }
+    }
+
+    /// Compares the stored epoch and state with this node's view. A different epoch means that
+    /// another node has started the instance.
+    fn verify_against_store(&mut self, row: Option<(u64, Option<Json>)>) {
+        if !self.store.finish_verification() {
+            return;
+        }
+
+        let (epoch, state) = row.unwrap_or_default();
+        if !self.run.is_placed() {
+            self.clients
+                .send_stored_state(state.as_ref(), self.now_ms, &mut self.effects);
+        } else if epoch != self.run.epoch && !self.run.is_deleted {
+            self.abort_run();
+        }
+    }
+
+    /// Stops the run if the instance must move to another host or node, and gives up on a host that
+    /// does not confirm a stop in time.
+    fn stop_if_due(&mut self) {
+        let must_move = self.run.is_host_draining || !self.is_owner;
+        match self.run.phase {
+            HostedRunPhase::Stopping { deadline_ms } if self.now_ms >= deadline_ms => {
+                self.handle_host_lost()
+            }
+            HostedRunPhase::NotStarted if must_move => self.end_run(),
+            HostedRunPhase::Starting | HostedRunPhase::Running if must_move => {
+                let reason = if self.is_owner {
+                    StopReason::Drain
+                } else {
+                    StopReason::Moved
+                };
+                self.run
+                    .stop_when_idle(reason, self.now_ms, &mut self.effects);
+            }
+            _ => self.run.moving_since_ms = None,
+        }
+    }
+
+    /// Ends the run once the frames that the lost host had already sent have been applied.
+    fn handle_host_lost(&mut self) {
+        // The host may still be running, if it is only slow or a message from its node was lost.
+        self.run.stop_immediately(&mut self.effects);
+        if self.run.unapplied.is_empty() {
+            return self.end_lost_run();
+        }
+
+        self.run.phase = HostedRunPhase::HostLost;
+        self.run.unapplied.push(InstanceFrame::Stopped, 0);
+    }
+
+    /// Ends the run at once, and discards its unapplied frames. The stored state may then differ
+    /// from the clients' state.
+    fn abort_run(&mut self) {
+        self.run.stop_immediately(&mut self.effects);
+        self.end_lost_run();
+        self.store.require_verification();
+    }
+
+    /// Ends a run that the host did not end itself.
+    fn end_lost_run(&mut self) {
+        let has_started = self.run.phase != HostedRunPhase::NotStarted;
+        if has_started && self.run.class().is_some_and(|class| class.reset) {
+            self.clients.force_reconnect(&mut self.effects);
+        }
+        self.end_run();
+    }
+
+    /// Frees the host's slot, and retries or rejects the events that the host had not finished.
+    fn end_run(&mut self) {
+        self.run.send_command(HostOrder::Leave, &mut self.effects);
+        let Some(placement) = self.run.placement.take() else {
+            return;
+        };
+
+        let run = std::mem::take(&mut self.run);
+        if run.phase != HostedRunPhase::NotStarted {
+            self.clients.record_final_state(run.state.as_ref());
+            self.store.cleanup_epoch =
+                (run.state.is_none() && !run.is_deleted).then_some(run.epoch);
+        }
+        self.dispatcher()
+            .retry_or_reject(run.in_flight, placement.class.again);
     }
 }

@@ -1,27 +1,29 @@
-//! One end of a host's resumable link. Each end counts received frames and buffers sent ones until
-//! they are acknowledged, so a reconnect neither loses nor duplicates a frame.
+//! One end of the link between the server and a host (a process that runs hosted agents). Each end
+//! counts the frames that it receives, and buffers the frames that it sends until they are
+//! acknowledged. A reconnect therefore neither loses nor duplicates a frame.
 
 use std::collections::VecDeque;
 
 use crate::base::json::Json;
 
-/// Unacknowledged bytes at which a link stops accepting events.
+/// A link accepts no more events while this many bytes are unacknowledged.
 pub const UNACKED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Received frames that trigger an acknowledgement ahead of the timer.
+/// After this many received frames, an acknowledgement is sent without waiting for the timer.
 const ACK_EVERY: u64 = 64;
-/// Received bytes that trigger an acknowledgement ahead of the timer.
+/// After this many received bytes, an acknowledgement is sent without waiting for the timer.
 const ACK_EVERY_BYTES: usize = 1024 * 1024;
 
 /// A link's counters and resend buffer.
 #[derive(Debug, Default)]
 pub struct Link {
-    /// Frames that the other side has acknowledged.
+    /// The number of sent frames that the other end has acknowledged.
     acked: u64,
     unacked: VecDeque<Json>,
     unacked_bytes: usize,
     /// How many of `unacked` were written to the current connection.
     written: usize,
     got: u64,
+    /// The number of received frames that the last outgoing acknowledgement reported.
     told: u64,
     untold_bytes: usize,
 }
@@ -67,12 +69,12 @@ impl Link {
 
     /// Applies the peer's cumulative acknowledgement. Returns `false` if it is out of range.
     #[must_use]
-    pub fn acknowledged(&mut self, got: u64) -> bool {
-        if got < self.acked || got > self.acked + self.unacked.len() as u64 {
+    pub fn acknowledged(&mut self, count: u64) -> bool {
+        if count < self.acked || count > self.acked + self.unacked.len() as u64 {
             return false;
         }
 
-        while self.acked < got {
+        while self.acked < count {
             self.acked += 1;
             self.unacked_bytes -= self
                 .unacked
@@ -84,7 +86,7 @@ impl Link {
         true
     }
 
-    /// Frames that the other side has acknowledged.
+    /// Returns the number of sent frames that the other end has acknowledged.
     #[must_use]
     pub const fn acked(&self) -> u64 {
         self.acked
@@ -95,7 +97,7 @@ impl Link {
         self.unacked_bytes
     }
 
-    /// Whether the peer is keeping up.
+    /// Returns whether the other end is keeping up.
     #[must_use]
     pub const fn has_room(&self) -> bool {
         self.unacked_bytes < UNACKED_BYTES_MAX

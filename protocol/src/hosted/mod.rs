@@ -1,9 +1,11 @@
-//! Hosted agents: stateful agents whose code runs in separate processes.
+//! The protocols and state machines of hosted agents, which are stateful agents whose code runs in
+//! separate processes.
 //!
-//! A user writes a **class**. Each class has any number of **instances**, each with a name, state
-//! and clients. A **host** is a process that runs the code. Up to three nodes take part: the
-//! **edge** holds a client's socket, the **owner** orders and queues the instance's events, and a
-//! third holds the host's link.
+//! A user writes a **class**. Each class has any number of **instances**, each with a name, a state
+//! and clients. A **host** is a process that runs the code, and a **run** is one stay of an
+//! instance on a host. Up to three nodes take part: the **edge** holds a client's socket, the
+//! **owner** orders and queues the instance's events, and a third node holds the connection to the
+//! host.
 //!
 //! # Layout
 //! * [`names`], [`event`], [`timer`]: an instance's name, events and scheduled methods (with
@@ -13,7 +15,8 @@
 //! * [`instance`]: the lifecycle; [`storage`]: its store operations
 //! * [`relay`]: messages between the three nodes
 //!
-//! The libraries check the limits here and the [`sizes`] too, so the offending code gets the error.
+//! The libraries also check the limits in this file and in [`sizes`], so that the code that exceeds
+//! a limit gets the error.
 
 pub mod client;
 mod cron;
@@ -37,6 +40,6 @@ pub const TAG_CHARS_MAX: usize = 256;
 pub const PAGE_BYTES: usize = 4_096;
 /// Maximum depth of nested calls between agents.
 pub const LEVELS_MAX: u8 = 8;
-/// How often an event may be interrupted before it is dropped: it may be what crashes the hosts,
-/// with all their instances.
+/// How often an event may be interrupted before it is dropped. The event itself may be crashing the
+/// hosts, which stops all of their other instances too.
 pub const INTERRUPTIONS_MAX: u8 = 5;

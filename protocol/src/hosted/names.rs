@@ -1,4 +1,4 @@
-//! Validates and normalises the names of classes and instances.
+//! Validates and normalises the names of hosted agent classes and their instances.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -14,9 +14,10 @@ pub const CLASS_RULE: &str =
 pub const INSTANCE_RULE: &str =
     "an agent name must have 1 to 1024 bytes without control characters";
 
+/// Identifies one instance of a hosted agent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
-    /// Normalised by [`class`].
+    /// The class name in its normalised form.
     pub class: SmolStr,
     pub name: SmolStr,
 }
@@ -27,8 +28,8 @@ impl std::fmt::Display for Key {
     }
 }
 
-/// Normalises a class name to its URL form: `ChatAgent` becomes `chat-agent`. Newer clients apply
-/// the same rule themselves; older ones send the name unchanged.
+/// Normalises a class name to its URL form, so that `ChatAgent` becomes `chat-agent`. Newer clients
+/// apply the same rule themselves, but older clients send the name unchanged.
 #[must_use]
 pub fn class(name: &str) -> Option<SmolStr> {
     let is_name = !name.is_empty()

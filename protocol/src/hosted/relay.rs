@@ -1,5 +1,10 @@
-//! Messages between the edge, the owner and the host's node, also used when these are one node. The
-//! numbers of clients, requests and starts are random, so they do not collide between nodes.
+//! The messages between the three nodes that serve an instance of a hosted agent. The *edge* holds
+//! a client's socket, the *owner* is responsible for the instance, and the third node is connected
+//! to the *host*, the process that runs the code. The same messages are used when these are one
+//! node.
+//!
+//! A *run* is one stay of an instance on a host. The ids of clients, requests and runs are random,
+//! so that they do not collide between nodes.
 
 use std::borrow::Cow;
 
@@ -18,19 +23,20 @@ use crate::base::json::{Json, as_bytes, as_text};
 pub enum Relayed {
     /// From an edge to the owner.
     Visit(Key, Visit),
-    /// From the owner to an edge: a message for these clients.
+    /// From the owner to an edge: a message for the clients with these ids.
     Write(Vec<u64>, Body),
     /// From the owner to an edge, about one client.
     Client(u64, ToEdge),
-    /// From the owner to the caller's node, with the request number.
+    /// From the owner to a caller's node: a request id, and a part of the response.
     Respond(u64, Part),
-    /// To all: the hosts that are connected to the sender.
+    /// To all nodes: the hosts that are connected to the sender.
     Hosts(Vec<Offer>),
-    /// From the owner to the node of a host's session, about a start.
+    /// From the owner to a host's node: the host's session, a run id and a command.
     Host(SmolStr, u64, HostOrder),
-    /// From a host's node to the owner, about a start.
+    /// From a host's node to the owner: the instance, a run id and an update.
     Start(Key, u64, HostNews),
-    /// To all, with a request number, before starting an instance that another node may have owned.
+    /// To all nodes, with a request id: asks whether they have released an instance that the sender
+    /// is about to start.
     Gather(Key, u64),
     /// The reply to [`Self::Gather`].
     Gathered(u64, Handover),
@@ -39,15 +45,15 @@ pub enum Relayed {
 /// A message from a client or caller to an instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Visit {
-    /// Registers a client by number: a new one, or one from a previous owner.
+    /// Registers a client with this id. The client is new, or comes from a previous owner.
     Join(u64, Box<Profile>),
-    /// A client's event.
+    /// A client's id, and its next event.
     Event(u64, Numbered),
-    /// A request and its number.
+    /// A request with its id.
     Ask(u64, Box<Inquiry>),
-    /// The reader has consumed this many more bytes of the response.
+    /// The reader of the request with this id has consumed this many more bytes of the response.
     Taken(u64, usize),
-    /// The caller abandoned this request.
+    /// The caller has abandoned the request with this id.
     GivenUp(u64),
 }
 
@@ -65,7 +71,7 @@ pub struct Numbered {
 /// An event from a caller without a socket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Inquiry {
-    /// A request, a call, a timer, a task or a notice.
+    /// A request, a call, a timer, a task or a notification.
     pub event: Event,
     /// Start parameters, used if this wakes the instance.
     #[serde(with = "as_text")]
@@ -87,17 +93,18 @@ impl From<Event> for Inquiry {
 /// A message from the owner to an edge about one client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ToEdge {
-    /// The updated profile, kept for the next owner.
+    /// The updated profile, which the edge keeps for the next owner.
     Profile(Box<Profile>),
-    /// The event with this seq has finished. Carries a call's final reply, so that either the owner
-    /// or the edge answers the call, never both.
+    /// The event with this sequence number has finished. For a call, this also carries the final
+    /// reply. If the message is lost, the edge fails the call instead, so the client never gets two
+    /// replies.
     Ended(u64, Option<Body>),
     /// Pauses or resumes reading from the socket.
     Pause(bool),
     /// Closes the socket with this code and reason.
     Close(u16, String),
-    /// The owner released the instance. Of the unfinished events, only those with these seqs may
-    /// have run.
+    /// The owner has released the instance. Of the unfinished events, only the events with these
+    /// sequence numbers may have run.
     Moved(Vec<u64>),
     /// The owner has dropped the client.
     Gone,
@@ -131,6 +138,7 @@ pub enum Failure {
     Interrupted,
     /// The instance repeatedly fails to start.
     NoStart,
+    /// The agent's code threw an exception.
     Threw,
     /// The event does not fit into a frame.
     TooLarge,
@@ -162,23 +170,23 @@ impl Part {
     }
 }
 
-/// A host as advertised to all nodes.
+/// Describes a host and its capacity to all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// Identifies the host on its node.
     pub session: SmolStr,
-    /// The agent the host authenticated as.
+    /// The agent whose key the host authenticated with.
     pub agent: AgentId,
     /// The owner of the host's agent.
     #[serde(default)]
     pub user: Option<UserId>,
     pub credential: CredentialId,
     pub classes: Vec<Class>,
-    /// The classes with `Access::Owner`. In `classes` they have `Access::Credential`, which older
-    /// nodes can read.
+    /// The classes with `Access::Owner`. Older nodes cannot parse that value, so `classes` lists
+    /// them with `Access::Credential`.
     #[serde(default)]
     pub owner_only: Vec<SmolStr>,
-    /// Maximum instances.
+    /// How many instances the host can run at once.
     pub slots: usize,
     pub awake: usize,
     /// Whether the host is connected and not draining.
@@ -188,21 +196,22 @@ pub struct Offer {
 /// A command from an owner to a host's node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HostOrder {
-    /// This instance takes one of the host's slots.
+    /// Reserves one of the host's slots for this instance.
     Place(Key),
-    /// A frame that the host ends with a `done`.
+    /// Forwards an event frame, to which the host will reply with `done`.
     Event(#[serde(with = "as_bytes")] Json),
+    /// Forwards any other frame.
     Tell(#[serde(with = "as_bytes")] Json),
     /// Acknowledges this many more bytes of the host's frames.
     Heard(usize),
-    /// The start is over, and its slot free.
+    /// The run has ended, so its slot is free.
     Leave,
 }
 
 /// A notification from a host's node to an owner.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HostNews {
-    /// A host's frame, verbatim.
+    /// A frame from the host, exactly as it was received.
     Said(String),
     /// The host will not come back.
     Lost,
@@ -215,11 +224,11 @@ pub enum HostNews {
 /// A node's progress in handing over an instance that another node is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
-    /// The asked node holds nothing, and its clients have joined the requesting node.
+    /// The node does not run the instance, and its clients are attached to the requesting node.
     Done,
-    /// The asked node does not yet see the requester as the owner, or its clients are joined
-    /// elsewhere.
+    /// The node does not yet see the requesting node as the owner, or its clients are still
+    /// attached elsewhere.
     Behind,
-    /// The asked node is waiting for running handlers to finish.
+    /// The node is waiting for running handlers to finish.
     Stopping,
 }

@@ -1,5 +1,6 @@
-//! The configurable sizes. A host is told them, so that the offending code gets the error and not
-//! the whole link.
+//! The configurable size limits of hosted agents. They are sent to each host (a process that runs
+//! the agents' code). The host can then reject an oversized value in the code that produced it,
+//! which avoids an error that would close the host's whole connection.
 
 use super::PAGE_BYTES;
 use crate::limits::Limits;
@@ -8,18 +9,20 @@ const MIB: usize = 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// The size of a message, a state or a result.
+    /// The maximum size of a message, a state or a result.
     pub message_bytes_max: usize,
     pub database_bytes_max: usize,
 }
 
 impl Sizes {
-    /// What nodes without these settings take. They hold while a cluster has such a node.
+    /// The fixed limits of older nodes that do not have these settings. They apply while the
+    /// cluster has such a node.
     pub const OF_OLDER_NODES: Self = Self {
         message_bytes_max: MIB,
         database_bytes_max: 10 * MIB,
     };
-    /// For a frame that another node has checked, perhaps under other settings.
+    /// No limits. Use this for a frame that another node has already checked, possibly with
+    /// different settings.
     pub const UNCHECKED: Self = Self {
         message_bytes_max: usize::MAX,
         database_bytes_max: usize::MAX,
@@ -33,13 +36,15 @@ impl Sizes {
         }
     }
 
-    /// The size of a request's body, or of an unstreamed response to another agent.
+    /// Returns the maximum size of a request's body, or of a response to another agent that is not
+    /// streamed.
     #[must_use]
     pub fn body_bytes_max(self) -> usize {
         self.message_bytes_max.max(2 * MIB)
     }
 
-    /// The size of a frame between a host and the server, in which a body is escaped.
+    /// Returns the maximum size of a frame between a host and the server. It allows for the
+    /// escaping of a body.
     #[must_use]
     pub fn frame_bytes_max(self) -> usize {
         self.body_bytes_max().saturating_mul(2)

@@ -1,5 +1,8 @@
-//! An instance's store operations. Only one is in flight at a time, which keeps them in order, and
-//! every write is fenced by its epoch.
+//! The store operations of a hosted agent's instance. Only one operation is in progress at a time,
+//! which keeps them in order.
+//!
+//! Each start of an instance *claims* it, which increments its *epoch*. Every write includes an
+//! epoch, and the store rejects the write if the instance has been claimed again since.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +11,12 @@ use smol_str::SmolStr;
 use super::timer::TimerRequest;
 use crate::base::json::Json;
 
-/// An instance's database, or a change of it.
+/// The pages of an instance's SQLite database, or the pages that have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pages {
     /// How many pages the database has.
     pub size: u32,
-    /// Pages by their numbers, from 0.
+    /// The contents of pages, by page number. The first page has the number 0.
     pub put: BTreeMap<u32, Vec<u8>>,
 }
 
@@ -38,9 +41,9 @@ pub struct Change {
 /// The stored data that an instance starts with.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claimed {
-    /// The start's epoch, which is higher than that of any earlier start.
+    /// The new epoch, which is higher than that of any earlier claim.
     pub epoch: u64,
-    /// None if none was ever stored.
+    /// `None` if no state was ever stored.
     pub state: Option<Json>,
     /// The whole database.
     pub pages: Pages,
@@ -65,12 +68,12 @@ pub enum Command {
 pub enum Job {
     /// Claims the next epoch.
     Claim,
-    /// Reads epoch and state.
+    /// Reads the epoch and the state.
     Read,
-    /// Retried until it succeeds or is fenced off.
+    /// Writes a change. This is retried until it succeeds or the epoch is rejected.
     Save(u64, Change),
     Command(u64, Command),
-    /// Drops the instance's row if it holds nothing.
+    /// Deletes the instance's row if the instance has stored nothing.
     Tidy(u64),
 }
 
@@ -84,8 +87,11 @@ pub struct Problem {
 }
 
 impl From<String> for Problem {
-    fn from(why: String) -> Self {
-        Self { why, retry: false }
+    fn from(message: String) -> Self {
+        Self {
+            why: message,
+            retry: false,
+        }
     }
 }
 
@@ -103,11 +109,11 @@ pub enum Outcome {
     Written,
     /// The result of [`Job::Command`].
     Answered(Answer),
-    /// Somebody else has claimed the instance since.
+    /// The write was rejected, because the instance has been claimed again.
     Fenced,
     /// The class has reached its instance limit.
     Full,
-    /// The instance is new, and the stored data that it would count against has reached its quota.
+    /// The instance is new, and its owner has reached the storage quota.
     OverQuota,
     /// A claim or read failed temporarily.
     Away,

@@ -1,4 +1,4 @@
-//! Timers: one-off and recurring calls of an instance's methods.
+//! The timers of hosted agents, which call a method of an instance once or repeatedly.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -13,22 +13,26 @@ use crate::base::time::Timestamp;
 const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// Maximum length of names and cron expressions.
 const NAME_BYTES_MAX: usize = 256;
-/// Maximum interval and delay, in seconds. The delay is bounded by JavaScript's date range.
+/// The maximum interval and the maximum delay, in seconds. The delay is bounded by JavaScript's
+/// date range.
 const EVERY_S_MAX: f64 = 30.0 * 86_400.0;
 const AFTER_S_MAX: f64 = 8.64e12;
-/// Default attempts for a failing method.
+/// How often a failing method is tried by default.
 const ATTEMPTS: u32 = 3;
 const ATTEMPTS_MAX: u32 = 100;
 /// Default initial and maximum retry backoff.
 const PAUSE_MS: u64 = 100;
 const PAUSE_MAX_MS: u64 = 3_000;
-/// Hard cap on the backoff, because it blocks the instance's other timers.
+/// The upper limit on any retry delay. It exists because a retrying timer blocks the instance's
+/// other timers.
 const PAUSE_LIMIT_MS: u64 = 3_600_000;
 
-/// A request to schedule a method. Sets one of `at`, `after_s`, `every_s`, `cron` and `queue`.
+/// A request to schedule a method. Exactly one of `at`, `after_s`, `every_s`, `cron` and `queue`
+/// must be set.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct TimerRequest {
+    /// The name of the method.
     pub call: SmolStr,
     /// The method's argument.
     #[serde(deserialize_with = "given")]
@@ -39,7 +43,7 @@ pub struct TimerRequest {
     pub after_s: Option<f64>,
     /// Repeats at this interval.
     pub every_s: Option<f64>,
-    /// By a cron expression, in UTC.
+    /// Repeats according to a cron expression, in UTC.
     pub cron: Option<String>,
     /// Replaces an existing timer with the same id.
     pub id: Option<SmolStr>,
@@ -50,9 +54,10 @@ pub struct TimerRequest {
     /// The initial retry backoff, doubled after each failure.
     pub pause_ms: Option<u64>,
     pub pause_max_ms: Option<u64>,
-    /// Runs as soon as earlier calls have run.
+    /// Runs once, as soon as the earlier queued calls have run.
     pub queue: bool,
-    /// The timer now on its final run, which deduplication must ignore.
+    /// The id of the one-off timer that is currently running. Deduplication must ignore that timer,
+    /// because it is about to be deleted.
     #[serde(skip)]
     pub ending: Option<SmolStr>,
 }
@@ -62,10 +67,12 @@ pub struct TimerRequest {
 pub struct Timer {
     /// Unique within the instance.
     pub id: SmolStr,
+    /// The name of the method.
     pub call: SmolStr,
     /// The method's argument.
     pub payload: Json,
-    /// Whether none was given. `payload` is then `null`, for the libraries that require it.
+    /// Whether the request had no payload. `payload` is then `null`, because some libraries require
+    /// the field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_payload: bool,
     /// When the timer runs next, in milliseconds since 1970.
@@ -99,8 +106,11 @@ fn whole_ms(ms: f64) -> i64 {
 }
 
 impl Timer {
-    /// Builds a timer, or says why the request is invalid. `id` is used if the request has none.
-    pub fn new(wish: TimerRequest, now: Timestamp, id: SmolStr) -> Result<Self, String> {
+    /// Builds a timer. `default_id` is used if the request has no id.
+    ///
+    /// # Errors
+    /// Fails with a message for the developer if the request is invalid.
+    pub fn new(request: TimerRequest, now: Timestamp, default_id: SmolStr) -> Result<Self, String> {
         let TimerRequest {
             call,
             payload,
@@ -108,13 +118,13 @@ impl Timer {
             after_s,
             every_s,
             cron,
-            id: named,
+            id: requested_id,
             attempts,
             queue,
             ..
-        } = wish;
+        } = request;
 
-        let id = named.unwrap_or(id);
+        let id = requested_id.unwrap_or(default_id);
         let no_payload = payload.is_none();
         let payload = payload.unwrap_or_else(Json::null);
         if [&*id, &*call]
@@ -154,8 +164,8 @@ impl Timer {
         };
 
         let attempts = attempts.unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
-        let pause_ms = wish.pause_ms.unwrap_or(PAUSE_MS).min(PAUSE_LIMIT_MS);
-        let pause_max_ms = wish
+        let pause_ms = request.pause_ms.unwrap_or(PAUSE_MS).min(PAUSE_LIMIT_MS);
+        let pause_max_ms = request
             .pause_max_ms
             .unwrap_or(PAUSE_MAX_MS)
             .clamp(pause_ms, PAUSE_LIMIT_MS);
@@ -176,7 +186,7 @@ impl Timer {
         })
     }
 
-    /// The backoff after this attempt fails.
+    /// Returns the delay before the next attempt, after attempt number `attempt` has failed.
     #[must_use]
     pub fn pause_after_ms(&self, attempt: u32) -> u64 {
         Backoff {
@@ -191,8 +201,9 @@ impl Timer {
         self.every_s.is_some() || self.cron.is_some()
     }
 
-    /// Deduplication key: equal for the same call on the same schedule. It omits a one-off timer's
-    /// time, which code that sets the timer at every start would recompute.
+    /// Returns a key that is equal for timers with the same call and the same schedule. It omits
+    /// the time of a one-off timer, because code that sets the timer on every start would compute a
+    /// new time each time.
     #[must_use]
     pub fn likeness(&self) -> Hash {
         let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];
@@ -207,7 +218,8 @@ impl Timer {
         ])
     }
 
-    /// The timer's next occurrence, if it recurs. Missed runs are skipped.
+    /// Returns the timer with its next due time, or `None` if it does not recur. Missed runs are
+    /// skipped.
     #[must_use]
     pub fn after_run(mut self, now: Timestamp) -> Option<Self> {
         if let Some(every) = self.every_s {
@@ -216,6 +228,7 @@ impl Timer {
             self.at += (missed + 1) * every;
             return Some(self);
         }
+
         self.at = next_by(self.cron.as_deref()?, now).ok()?.unix_ms();
         Some(self)
     }

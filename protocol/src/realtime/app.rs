@@ -1,7 +1,8 @@
-//! Apps and their keys. The peers, channels and keys of one app are isolated from all others.
+//! Realtime apps and their keys. The clients, channels and keys of one app are isolated from all
+//! other apps.
 //!
-//! App secrets are stored unhashed because token signatures are verified with them. Webhook
-//! secrets, which sign deliveries, are too; the secrets of agents and users are stored as hashes.
+//! An app's secrets are stored unhashed, because they are needed to verify the signatures of
+//! tokens. In contrast, the secrets of agents and users are stored as hashes.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -28,7 +29,7 @@ const SECRET: &str = "sk_secret_";
 /// The legacy prefix, from before secrets had a separate id.
 const OPAQUE_SECRET: &str = "sk_live_";
 const PUBLISHABLE: &str = "pk_live_";
-/// Characters of an id without hyphens.
+/// The length of an id without its hyphens.
 const ID_CHARS: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,10 +40,10 @@ pub struct App {
     pub created_at: Timestamp,
     #[serde(default)]
     pub limits: AppLimits,
-    /// Protocol extensions, by channel prefix.
+    /// The settings that enable history and groups, by channel prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namespaces: Vec<Namespace>,
-    /// Whether agents are bridged into the app as peers.
+    /// Whether agents can connect to the app as clients.
     #[serde(default)]
     pub is_bound: bool,
     /// Incremented on every change.
@@ -50,7 +51,8 @@ pub struct App {
     pub revision: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end_users: Option<EndUserSettings>,
-    /// Signs the end users' tokens that their agent asks for. Nobody is ever shown it.
+    /// The secret that signs the end-user tokens that the app's agent requests. It is never shown
+    /// to anybody.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<KeyKind>,
 }
@@ -70,17 +72,18 @@ pub struct AppLimits {
 }
 
 impl AppLimits {
-    /// The per-connection frame rate: the app's own, capped at the node's `most`, or else `otherwise`.
+    /// Returns the frame rate limit for one connection. The app's own limit is capped at `max`. If
+    /// the app has no limit, `default` applies.
     #[must_use]
-    pub fn rate(&self, otherwise: Rate, most: Rate) -> Rate {
-        let own = self
-            .messages_per_second
-            .map(|rate| Rate::per_second(rate, rate.saturating_mul(2)));
-        let is_more = |own: &Rate| {
-            u64::from(own.tokens) * u64::from(most.period_ms)
-                > u64::from(most.tokens) * u64::from(own.period_ms)
+    pub fn rate(&self, default: Rate, max: Rate) -> Rate {
+        let Some(per_second) = self.messages_per_second else {
+            return default;
         };
-        own.map_or(otherwise, |own| if is_more(&own) { most } else { own })
+
+        let own = Rate::per_second(per_second, per_second.saturating_mul(2));
+        let exceeds_max = u64::from(own.tokens) * u64::from(max.period_ms)
+            > u64::from(max.tokens) * u64::from(own.period_ms);
+        if exceeds_max { max } else { own }
     }
 }
 
@@ -123,11 +126,10 @@ impl Actions {
     /// Parses action names, ignoring unknown ones.
     #[must_use]
     pub fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
-        let named = Action::parse;
         Self(
             names
                 .into_iter()
-                .filter_map(named)
+                .filter_map(Action::parse)
                 .fold(0, |bits, action| bits | action.bit()),
         )
     }
@@ -194,7 +196,7 @@ pub struct AppKey {
     /// The channels the key grants access to.
     pub channel_patterns: Patterns,
     pub actions: Actions,
-    /// Empty allows all origins.
+    /// An empty list allows all origins.
     #[serde(default)]
     pub allowed_origins: Vec<String>,
     pub created_at: Timestamp,
@@ -210,15 +212,15 @@ pub struct Patterns {
 }
 
 impl Patterns {
-    /// Parses patterns, or returns the first invalid one.
-    pub fn read(written: Vec<String>) -> Result<Self, String> {
-        let read: Result<_, String> = written
+    /// Parses patterns. The error is the first invalid pattern.
+    pub fn read(sources: Vec<String>) -> Result<Self, String> {
+        let parsed: Result<_, String> = sources
             .iter()
             .map(|text| Pattern::parse(text).map_err(|_| text.clone()))
             .collect();
         Ok(Self {
-            read: read?,
-            written,
+            read: parsed?,
+            written: sources,
         })
     }
 
@@ -230,7 +232,7 @@ impl Patterns {
         })
     }
 
-    /// The source text.
+    /// Returns the source text of the patterns.
     #[must_use]
     pub fn written(&self) -> &[String] {
         &self.written
@@ -248,10 +250,10 @@ impl Patterns {
         self.read.iter().any(|outer| outer.covers(pattern))
     }
 
-    /// Whether there are patterns and `key` covers none of them.
+    /// Returns whether there is at least one pattern, and `key_patterns` covers none of them.
     #[must_use]
-    pub fn are_outside(&self, key: &Self) -> bool {
-        !self.read.is_empty() && !self.read.iter().any(|pattern| key.cover(pattern))
+    pub fn are_outside(&self, key_patterns: &Self) -> bool {
+        !self.read.is_empty() && !self.read.iter().any(|pattern| key_patterns.cover(pattern))
     }
 }
 
@@ -274,7 +276,8 @@ fn hex(id: AppKeyId) -> String {
 }
 
 impl AppKey {
-    /// The id under which its connections and requests are counted and ended.
+    /// Returns the id under which the key's connections and requests are counted, and are closed
+    /// when the key is revoked.
     #[must_use]
     pub fn credential(&self) -> CredentialId {
         CredentialId::from_bytes(*self.id.as_bytes())
@@ -320,43 +323,48 @@ pub enum PresentedKey<'a> {
     Secret(AppKeyId, std::borrow::Cow<'a, str>),
 }
 
-/// Parses a presented key; `None` if it is malformed or an id without its secret.
+/// Parses a key that a client has presented. Returns `None` if the key is malformed, or if it is an
+/// id without its secret.
 #[must_use]
 pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
     let text = without_wrapping(text);
-    let id = |text: &str| {
+    let parse_id = |text: &str| {
         text.get(..ID_CHARS)
-            .filter(|id| !id.contains('-'))?
+            .filter(|parse_id| !parse_id.contains('-'))?
             .parse()
             .ok()
     };
 
     if let Some(publishable) = text.strip_prefix(PUBLISHABLE) {
-        return id(publishable)
-            .filter(|_| publishable.len() == ID_CHARS)
-            .map(PresentedKey::Publishable);
+        if publishable.len() != ID_CHARS {
+            return None;
+        }
+        return parse_id(publishable).map(PresentedKey::Publishable);
     }
 
-    let (named, secret) = match text
+    let (explicit_id, secret) = match text
         .strip_prefix(SECRET_ID)
         .and_then(|rest| rest.split_once(':'))
     {
-        Some((named, secret)) => (
-            Some(id(named).filter(|_| named.len() == ID_CHARS)?),
-            secret.trim(),
-        ),
+        Some((explicit_id, secret)) if explicit_id.len() == ID_CHARS => {
+            (Some(parse_id(explicit_id)?), secret.trim())
+        }
+        Some(_) => return None,
         None => (None, text),
     };
 
     if let Some(rest) = secret.strip_prefix(OPAQUE_SECRET) {
         return Some(PresentedKey::Secret(
-            named.or_else(|| id(rest))?,
+            explicit_id.or_else(|| parse_id(rest))?,
             format!("{SECRET}{rest}").into(),
         ));
     }
 
-    let of = id(secret.strip_prefix(SECRET)?)?;
-    Some(PresentedKey::Secret(named.unwrap_or(of), secret.into()))
+    let embedded_id = parse_id(secret.strip_prefix(SECRET)?)?;
+    Some(PresentedKey::Secret(
+        explicit_id.unwrap_or(embedded_id),
+        secret.into(),
+    ))
 }
 
 /// Parses a key id of the form `sk_id_…` or `pk_live_…`.
@@ -372,7 +380,7 @@ pub fn named(name: &str) -> Option<AppKeyId> {
     }
 }
 
-/// The key that a token names as `kid`.
+/// Parses the `kid` header of a token, which is the id of the secret key that signed the token.
 #[must_use]
 pub fn named_by_token(kid: &str) -> Option<AppKeyId> {
     let id = kid.strip_prefix(SECRET_ID)?;

@@ -1,6 +1,8 @@
-//! Maps the channels and peers of an app that is bound to agents onto Phoenix topics and events.
+//! Translates between the realtime protocol at `/v1` and the Phoenix topics and events that agents
+//! use. This applies to apps that are bound to agents. A *peer* is a client of the realtime
+//! protocol.
 //!
-//! | at `/v1` | elsewhere |
+//! | at `/v1` | in Phoenix |
 //! | --- | --- |
 //! | peer `agent-<id>` | the agent |
 //! | channel `agents`: `presence` | `agents:discovery`: `presence_state`, `presence_diff` |
@@ -23,21 +25,22 @@ use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::{Json, write_string};
 use crate::wire::topic::{DISCOVERY, Mount, task_stream_topic};
 
-/// The channel of the agents that are online.
+/// The channel whose member list contains the agents that are online.
 pub const AGENTS: &str = "agents";
 /// The prefix of task channels.
 const TASKS: &str = "tasks/";
 const AGENT: &str = "agent-";
-/// The type of messages from peers to agents.
+/// The message type that a peer's direct message has in an agent's mailbox.
 pub const DIRECT: &str = "direct";
 
-/// An agent's peer id.
+/// Returns an agent's peer id.
 #[must_use]
 pub fn peer_of(agent: AgentId) -> SmolStr {
     smol_str::format_smolstr!("{AGENT}{agent}")
 }
 
-/// The agent behind a peer id. Matches any spelling, so that no other peer can use the id.
+/// Returns the agent that a peer id belongs to. It accepts any spelling of the id, so that no other
+/// peer can use a lookalike.
 #[must_use]
 pub fn agent_of(peer: &str) -> Option<AgentId> {
     let start = peer
@@ -49,10 +52,11 @@ pub fn agent_of(peer: &str) -> Option<AgentId> {
 const INVALID_CHUNK: Problem =
     Problem::Invalid("To publish to a task's stream, set `data` to a string or an object.");
 
-/// The mount and topic that a channel maps to; `None` for the app's own channels.
+/// Returns the Phoenix socket endpoint (mount) and topic that a channel maps to, or `None` for an
+/// ordinary channel.
 ///
 /// # Errors
-/// `channel_not_authorized` for an invalid task channel.
+/// Fails if the name starts with `tasks/` but is not the stream of a task.
 pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>, Problem> {
     if channel == AGENTS {
         return Ok(Some((Mount::Main, DISCOVERY.into())));
@@ -71,8 +75,14 @@ pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>
 
 /// Encodes a Phoenix V2 client message.
 #[must_use]
-pub fn message(join: u64, reference: u64, topic: &str, event: &str, payload: &Json) -> String {
-    let mut out = format!(r#"["{join}","{reference}","#).into_bytes();
+pub fn message(
+    join_ref: u64,
+    request_ref: u64,
+    topic: &str,
+    event: &str,
+    payload: &Json,
+) -> String {
+    let mut out = format!(r#"["{join_ref}","{request_ref}","#).into_bytes();
     write_string(&mut out, topic);
     out.push(b',');
     write_string(&mut out, event);
@@ -85,9 +95,9 @@ pub fn message(join: u64, reference: u64, topic: &str, event: &str, payload: &Js
 /// A Phoenix message from the server.
 #[derive(Debug)]
 pub struct ServerMessage<'a> {
-    /// The `join_ref`; `None` applies to any join.
+    /// The Phoenix `join_ref`. If it is `None`, the message applies to any join of the topic.
     pub join: Option<u64>,
-    /// The `ref` of the request it replies to.
+    /// The Phoenix `ref` of the request that this message replies to.
     pub reference: Option<u64>,
     pub topic: Cow<'a, str>,
     pub event: Cow<'a, str>,
@@ -146,8 +156,8 @@ impl Reply {
     pub fn refusal(&self) -> (&str, &str) {
         let text = |name: &str| self.response.get(name).and_then(Value::as_str);
         match text("reason") {
-            // Somebody else's task and one that does not exist give the same answer, as any other
-            // channel does.
+            // Another user's task gives the same error as a task that does not exist, as on any
+            // other channel.
             None | Some("unauthorized" | "forbidden") => {
                 let problem = Problem::ChannelNotAuthorized;
                 (problem.code(), problem.meaning())
@@ -163,7 +173,8 @@ impl Reply {
     }
 }
 
-/// Converts data published to a task's stream, a string or chunk fields, into a chunk payload.
+/// Converts data that was published to a task's stream into a chunk. The data is either the chunk's
+/// content as a string, or an object with the chunk's fields.
 pub fn chunk(task_topic: &str, data: &Json, key: Option<&str>) -> Result<Json, Problem> {
     let mut fields = match data.parse().map_err(|_| INVALID_CHUNK)? {
         Value::String(content) => Map::from_iter([("content".to_owned(), content.into())]),
@@ -216,33 +227,33 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
         payload: &'a RawValue,
     }
 
-    let letter: Letter<'_> = serde_json::from_str(payload.get()).ok()?;
-    let from = peer_of(letter.from_agent_id);
+    let message: Letter<'_> = serde_json::from_str(payload.get()).ok()?;
+    let from = peer_of(message.from_agent_id);
 
-    // A peer's direct message passes unchanged; other types are wrapped with their type.
-    let data = serde_json::from_str(letter.payload.get())
-        .ok()
-        .filter(|_: &Data<'_>| letter.r#type == DIRECT);
-    let data = match data {
-        Some(Data { data }) => data.get().to_owned(),
-        None => json!({ "type": letter.r#type, "payload": letter.payload }).to_string(),
+    // The data of a peer's direct message is passed unchanged. Other messages are wrapped together
+    // with their type.
+    let data = match serde_json::from_str(message.payload.get()) {
+        Ok(Data { data }) if message.r#type == DIRECT => data.get().to_owned(),
+        _ => json!({ "type": message.r#type, "payload": message.payload }).to_string(),
     };
 
     let mut out = format!(r#"{{"type":"direct","from":"{from}","id":"#).into_bytes();
-    write_string(&mut out, &letter.id);
+    write_string(&mut out, &message.id);
     out.extend_from_slice(b",\"data\":");
     out.extend_from_slice(data.as_bytes());
     out.push(b'}');
-    Some((letter.id, out))
+    Some((message.id, out))
 }
 
-/// An event as a `message` of a channel, or, without one, as `direct` from the server.
+/// Encodes a Phoenix event as a `message` frame on `channel`. Without a channel, it is encoded as a
+/// `direct` frame from the server.
 #[must_use]
 pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
     #[derive(Deserialize)]
     struct Numbered {
         seq: Option<u64>,
     }
+
     let mut out = match channel {
         Some(channel) => {
             let mut out = b"{\"type\":\"message\",\"channel\":".to_vec();
@@ -270,7 +281,8 @@ pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
 /// One subscriber's view of the online agents.
 #[derive(Debug, Default)]
 pub struct Online {
-    /// Each agent's presence references. An agent is online while it has any.
+    /// The `phx_ref` of each presence entry, by agent. An agent is online while it has at least one
+    /// entry.
     entries: BTreeMap<SmolStr, Vec<String>>,
     room: Room,
 }
@@ -295,6 +307,7 @@ fn reference(meta: &Map<String, Value>) -> String {
         .to_owned()
 }
 
+/// Converts a Phoenix presence entry into a peer id and a realtime presence entry.
 fn shown(agent: &str, meta: &Map<String, Value>) -> (SmolStr, Json) {
     let peer = smol_str::format_smolstr!("{AGENT}{agent}");
     let fields = meta.iter().filter(|(name, _)| !name.starts_with("phx_ref"));
@@ -307,27 +320,28 @@ fn shown(agent: &str, meta: &Map<String, Value>) -> (SmolStr, Json) {
 impl Online {
     /// Applies a `presence_state` and returns the initial `presence` frame.
     #[must_use]
-    pub fn begin(&mut self, channel: &str, own: &str, payload: &RawValue) -> Vec<u8> {
+    pub fn begin(&mut self, channel: &str, own_peer_id: &str, payload: &RawValue) -> Vec<u8> {
         *self = Self::default();
         let all: Listed = serde_json::from_str(payload.get()).unwrap_or_default();
-        let mut come = Vec::new();
+        let mut joined = Vec::new();
         for (agent, Metas { metas }) in all {
-            come.extend(metas.first().map(|meta| shown(&agent, meta)));
+            joined.extend(metas.first().map(|meta| shown(&agent, meta)));
             self.entries
                 .insert(agent, metas.iter().map(reference).collect());
         }
 
         self.room.change(
-            come.into_iter()
+            joined
+                .into_iter()
                 .map(|(peer, entry)| (peer, Some(entry)))
                 .collect(),
         );
-        self.room.snapshot(channel, own).concat()
+        self.room.snapshot(channel, own_peer_id).concat()
     }
 
     /// Applies a `presence_diff` and returns the `presence` frames.
     #[must_use]
-    pub fn change(&mut self, channel: &str, own: &str, payload: &RawValue) -> Vec<Vec<u8>> {
+    pub fn change(&mut self, channel: &str, own_peer_id: &str, payload: &RawValue) -> Vec<Vec<u8>> {
         let Ok(Diff { joins, leaves }) = serde_json::from_str(payload.get()) else {
             return Vec::new();
         };
@@ -350,15 +364,15 @@ impl Online {
             let Some(entries) = self.entries.get_mut(&agent) else {
                 continue;
             };
-            let gone: Vec<String> = metas.iter().map(reference).collect();
-            entries.retain(|entry| !gone.contains(entry));
+            let left_refs: Vec<String> = metas.iter().map(reference).collect();
+            entries.retain(|entry| !left_refs.contains(entry));
             if entries.is_empty() {
                 self.entries.remove(&agent);
                 changes.push((smol_str::format_smolstr!("{AGENT}{agent}"), None));
             }
         }
 
-        self.room.change(changes).frames(channel, own)
+        self.room.change(changes).frames(channel, own_peer_id)
     }
 }
 

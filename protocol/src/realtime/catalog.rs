@@ -1,4 +1,5 @@
-//! The catalog of `/v1` frames, from which their documentation is generated.
+//! Lists the frames of the realtime protocol at `/v1`. Their documentation is generated from this
+//! list.
 
 #[derive(Clone, Copy, Debug)]
 pub struct FrameEntry {

@@ -1,4 +1,6 @@
-//! Encodes server frames and the envelope that carries a message between nodes.
+//! Encodes the frames that the server sends to realtime clients, and the envelope in which a
+//! message is sent between nodes. A `request_id` parameter is the client's `requestId` as JSON
+//! text.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -11,10 +13,10 @@ use crate::base::ids::InterventionId;
 use crate::base::json::{Json, write_string};
 use crate::base::time::Timestamp;
 
-/// The answer to a ping.
+/// The reply to a ping.
 pub const PONG: &[u8] = br#"{"type":"pong"}"#;
 
-/// The first frame.
+/// Encodes the first frame of a connection.
 #[must_use]
 pub fn welcome(
     peer: &str,
@@ -45,36 +47,36 @@ pub fn welcome(
 }
 
 #[must_use]
-pub fn ack(request: &str) -> Vec<u8> {
-    format!(r#"{{"type":"ack","requestId":{request}}}"#).into_bytes()
+pub fn ack(request_id: &str) -> Vec<u8> {
+    format!(r#"{{"type":"ack","requestId":{request_id}}}"#).into_bytes()
 }
 
-/// The ack for a publish to a channel with history.
+/// Encodes the ack for a message that was published to a channel with history.
 #[must_use]
-pub fn published(request: &str, kept: &MessageStamp) -> Vec<u8> {
-    let mut out = format!(r#"{{"type":"ack","requestId":{request}"#).into_bytes();
-    push_kept(&mut out, kept);
+pub fn published(request_id: &str, stamp: &MessageStamp) -> Vec<u8> {
+    let mut out = format!(r#"{{"type":"ack","requestId":{request_id}"#).into_bytes();
+    push_kept(&mut out, stamp);
     out.push(b'}');
     out
 }
 
-/// The ack for a subscription to a channel with history. Live messages follow `seq`; `recovered`
-/// says whether all the requested history was available.
+/// Encodes the ack for a subscription to a channel with history. Live messages start after `seq`.
+/// `recovered` says whether all of the requested history was available.
 #[must_use]
-pub fn subscribed(request: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
+pub fn subscribed(request_id: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
     let recovered = recovered
         .map(|recovered| format!(r#","recovered":{recovered}"#))
         .unwrap_or_default();
-    format!(r#"{{"type":"ack","requestId":{request},"seq":{seq}{recovered}}}"#).into_bytes()
+    format!(r#"{{"type":"ack","requestId":{request_id},"seq":{seq}{recovered}}}"#).into_bytes()
 }
 
-/// The ack for a new intervention.
+/// Encodes the ack for a new question.
 #[must_use]
-pub fn asked(request: &str, id: InterventionId) -> Vec<u8> {
-    format!(r#"{{"type":"ack","requestId":{request},"id":"{id}"}}"#).into_bytes()
+pub fn asked(request_id: &str, id: InterventionId) -> Vec<u8> {
+    format!(r#"{{"type":"ack","requestId":{request_id},"id":"{id}"}}"#).into_bytes()
 }
 
-/// Adds a group member's claim to a message frame.
+/// Adds the `delivery` field to a message frame. A group member uses it to acknowledge the message.
 pub fn add_delivery(frame: &mut Vec<u8>, delivery: Delivery) {
     frame.pop();
     frame
@@ -86,20 +88,21 @@ fn push_kept(out: &mut Vec<u8>, MessageStamp { id, seq, ts }: &MessageStamp) {
 }
 
 #[must_use]
-pub fn error(problem: Problem, request: Option<&str>) -> Vec<u8> {
-    refusal(problem.code(), problem.meaning(), request)
+pub fn error(problem: Problem, request_id: Option<&str>) -> Vec<u8> {
+    refusal(problem.code(), problem.meaning(), request_id)
 }
 
-/// An `error` frame with an arbitrary code and message, for errors shared with other protocols.
+/// Encodes an `error` frame with an arbitrary code and message, for errors that are shared with
+/// other protocols.
 #[must_use]
-pub fn refusal(code: &str, message: &str, request: Option<&str>) -> Vec<u8> {
+pub fn refusal(code: &str, message: &str, request_id: Option<&str>) -> Vec<u8> {
     let mut out = b"{\"type\":\"error\",\"code\":".to_vec();
     write_string(&mut out, code);
     out.extend_from_slice(b",\"message\":");
     write_string(&mut out, message);
-    if let Some(request) = request {
+    if let Some(request_id) = request_id {
         out.extend_from_slice(b",\"requestId\":");
-        out.extend_from_slice(request.as_bytes());
+        out.extend_from_slice(request_id.as_bytes());
     }
     out.push(b'}');
     out
@@ -111,12 +114,12 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
     format!(r#"{{"type":"going_away","retryAfterMs":{retry_after_ms}}}"#).into_bytes()
 }
 
-/// A channel or direct message as it travels between nodes.
+/// The envelope of a channel message or a direct message, as it is sent between nodes and stored.
 #[derive(Debug, Deserialize)]
 pub struct Message<'a> {
-    /// The sending connection; 0 for HTTP requests.
+    /// The id of the sending connection, or 0 for an HTTP request.
     pub by: u64,
-    /// The peer, as JSON.
+    /// The sender's peer id, as JSON.
     #[serde(borrow)]
     pub from: &'a RawValue,
     #[serde(borrow)]
@@ -124,10 +127,10 @@ pub struct Message<'a> {
     /// The sender's peer metadata.
     #[serde(borrow, default)]
     pub metadata: Option<&'a RawValue>,
-    /// The channel name as JSON, set for pattern subscribers.
+    /// The channel name as JSON. It is set only in the copy for pattern subscribers.
     #[serde(borrow, default)]
     pub channel: Option<&'a RawValue>,
-    /// Set if the message is stored in history.
+    /// The id, sequence number and time, if the message is stored in the channel's history.
     pub kept: Option<MessageStamp>,
     /// A direct message's `requestId` as JSON, which replies can refer to.
     #[serde(borrow, default)]
@@ -141,7 +144,7 @@ impl<'a> Message<'a> {
         serde_json::from_str(json.as_str()).ok()
     }
 
-    /// A `message` frame.
+    /// Appends the message to `out` as a `message` frame.
     pub fn write_frame(&self, out: &mut Vec<u8>, channel: &str, with_metadata: bool) {
         out.extend_from_slice(b"{\"type\":\"message\",\"channel\":");
         write_string(out, channel);
@@ -149,7 +152,7 @@ impl<'a> Message<'a> {
         self.rest(out, with_metadata);
     }
 
-    /// A `direct` frame.
+    /// Appends the message to `out` as a `direct` frame.
     pub fn write_direct_frame(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(b"{\"type\":\"direct\",");
         self.rest(out, true);
@@ -165,39 +168,40 @@ impl<'a> Message<'a> {
 
         out.extend_from_slice(b",\"data\":");
         out.extend_from_slice(self.data.get().as_bytes());
-        if let Some(kept) = &self.kept {
-            push_kept(out, kept);
+        if let Some(stamp) = &self.kept {
+            push_kept(out, stamp);
         }
-        if let Some(request) = self.request {
+        if let Some(request_id) = self.request {
             out.extend_from_slice(b",\"requestId\":");
-            out.extend_from_slice(request.get().as_bytes());
+            out.extend_from_slice(request_id.get().as_bytes());
         }
         out.push(b'}');
     }
 }
 
-/// Adds the stored id, seq and time to an envelope, and optionally the channel.
+/// Adds a stored message's id, sequence number and time to its envelope, and optionally the channel
+/// name.
 #[must_use]
-pub fn with_kept(said: &Json, kept: &MessageStamp, channel: Option<&str>) -> Json {
-    let mut out = said.as_bytes().to_vec();
+pub fn with_kept(envelope: &Json, stamp: &MessageStamp, channel: Option<&str>) -> Json {
+    let mut out = envelope.as_bytes().to_vec();
     out.pop();
     if let Some(channel) = channel {
         out.extend_from_slice(b",\"channel\":");
         write_string(&mut out, channel);
     }
     out.extend_from_slice(b",\"kept\":");
-    out.extend_from_slice(Json::of(kept).as_bytes());
+    out.extend_from_slice(Json::of(stamp).as_bytes());
     out.push(b'}');
     Json::from_trusted_bytes(out.into())
 }
 
 /// Adds the sender's `requestId` to an envelope.
 #[must_use]
-pub fn with_request(said: &Json, request: &str) -> Json {
-    let mut out = said.as_bytes().to_vec();
+pub fn with_request(envelope: &Json, request_id: &str) -> Json {
+    let mut out = envelope.as_bytes().to_vec();
     out.pop();
     out.extend_from_slice(b",\"request\":");
-    out.extend_from_slice(request.as_bytes());
+    out.extend_from_slice(request_id.as_bytes());
     out.push(b'}');
     Json::from_trusted_bytes(out.into())
 }
@@ -205,14 +209,14 @@ pub fn with_request(said: &Json, request: &str) -> Json {
 /// Encodes a message's envelope.
 #[must_use]
 pub fn say(
-    by: u64,
+    connection_id: u64,
     from: &str,
     metadata: Option<&Json>,
     data: &Json,
     channel: Option<&str>,
 ) -> Json {
     let mut out = Vec::with_capacity(data.as_bytes().len() + 128);
-    out.extend_from_slice(format!("{{\"by\":{by},\"from\":").as_bytes());
+    out.extend_from_slice(format!("{{\"by\":{connection_id},\"from\":").as_bytes());
     write_string(&mut out, from);
     if let Some(metadata) = metadata {
         out.extend_from_slice(b",\"metadata\":");

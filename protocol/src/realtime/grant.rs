@@ -1,4 +1,5 @@
-//! A connection's permissions, from a publishable key or a token signed with a secret key.
+//! Derives the identity and permissions of a realtime connection. They come from a publishable key,
+//! from a token that was signed with a secret key, or from an agent's credential.
 
 use std::sync::Arc;
 
@@ -19,11 +20,12 @@ use crate::base::time::Timestamp;
 pub const METADATA_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the metadata shown to other peers.
 pub const PEER_METADATA_BYTES_MAX: usize = 4 * 1024;
-/// Actions a token may name.
+/// How many actions a token may list.
 pub const PERMISSIONS_MAX: usize = 16;
 /// How long a token may live, in seconds.
 pub const LIFETIME_MAX_S: i64 = 86_400;
-/// Allowance for a signer's fast clock, so that tokens with the maximum lifetime are not rejected.
+/// The signer's clock may be this far ahead. Without this margin, a token with the maximum lifetime
+/// could be rejected.
 const CLOCKS_DIFFER_S: f64 = 300.0;
 /// Clock skew allowed for `nbf`.
 const NOT_BEFORE_S: f64 = 30.0;
@@ -39,10 +41,11 @@ pub struct Claims {
     /// Start of validity, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nbf: Option<f64>,
-    /// Channels, as names or patterns; absent: those of the token's key.
+    /// The permitted channels, as names or patterns. The default is the channels of the token's
+    /// key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub channels: Option<Vec<String>>,
-    /// Actions; absent: those of the token's key.
+    /// The permitted actions. The default is the actions of the token's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Option<Vec<String>>,
     /// Sent only to the peer itself, in `welcome`.
@@ -54,21 +57,22 @@ pub struct Claims {
         skip_serializing_if = "Option::is_none"
     )]
     pub peer_metadata: Option<Json>,
-    /// Makes this an end user's token, for these capabilities and agents. `channels` then defaults
-    /// to none.
+    /// If set, this is an end user's token for these capabilities and agents. `channels` then
+    /// defaults to an empty list.
     #[serde(
         default,
         deserialize_with = "targets",
         skip_serializing_if = "Option::is_none"
     )]
     pub targets: Option<Vec<String>>,
-    /// The tags of an end user's tasks, if it is an object. Older tokens may use the name for
-    /// something else.
+    /// The tags for an end user's tasks, if the value is an object. Older tokens may use this claim
+    /// for something else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tags: Option<Json>,
 }
 
-/// Older tokens may use the name for something else, and must go on working.
+/// Ignores a value that is not a list of strings. Older tokens may use this claim for something
+/// else, and must keep working.
 fn targets<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {
@@ -92,11 +96,12 @@ pub struct Grant {
     pub key: Arc<AppKey>,
     pub peer: SmolStr,
     pub actions: Actions,
-    /// Boxed, because a publishable key has none and every connection holds a grant.
+    /// This is boxed because every connection holds a grant, and connections with a publishable key
+    /// do not need it.
     terms: Option<Box<Terms>>,
 }
 
-/// What a token, or an agent's credential, adds to the key.
+/// The restrictions and metadata that a token or an agent's credential adds to the key.
 #[derive(Clone, Debug)]
 struct Terms {
     /// In Unix seconds.
@@ -106,8 +111,8 @@ struct Terms {
     described: Option<Box<Described>>,
 }
 
-/// Peer metadata, and the presence entry that holds it. All channels of the connection share that
-/// entry.
+/// A peer's metadata, and the encoded presence entry that contains it. All channels of the
+/// connection share the entry.
 #[derive(Clone, Debug)]
 struct Described {
     metadata: Json,
@@ -135,8 +140,9 @@ pub fn check_metadata(metadata: Option<&Json>, bytes_max: usize) -> Result<(), D
 }
 
 impl Claims {
-    /// Checks what does not depend on the token's key. Returns its subject, and its expiry in Unix
-    /// seconds. The caller checks the subject, as a peer's id or as an end user's name.
+    /// Checks the claims that do not depend on the token's key. Returns the subject, and the expiry
+    /// in Unix seconds. The caller must validate the subject, as either a peer id or an end user's
+    /// name.
     pub fn check(&self, now: Timestamp) -> Result<(String, i64), Denied> {
         #[allow(
             clippy::cast_precision_loss,
@@ -169,11 +175,13 @@ impl Claims {
         let (peer, expires_at) = self.check(now)?;
         check_peer(&peer).map_err(|_| Denied::Invalid)?;
         let expires_at = Some(expires_at);
+
         let channels = match self.channels.or(self.targets.map(|_| Vec::new())) {
             Some(channels) if channels.len() > PATTERNS_MAX => return Err(Denied::Invalid),
             Some(channels) => Some(Patterns::read(channels).map_err(|_| Denied::Invalid)?),
             None => None,
         };
+
         if channels
             .as_ref()
             .is_some_and(|channels| channels.are_outside(&key.channel_patterns))
@@ -185,33 +193,33 @@ impl Claims {
             Some(names) => Actions::named(names.iter().map(String::as_str)).and(key.actions),
             None => key.actions,
         };
-        let described = self
+        let profile = self
             .peer_metadata
             .map(|metadata| Described::new(&peer, metadata));
-        let terms = Terms {
+        let details = Terms {
             expires_at,
             channels: channels.map(Box::new),
-            described,
+            described: profile,
         };
 
         Ok(Grant {
             key,
             peer: peer.into(),
             actions,
-            terms: Some(Box::new(terms)),
+            terms: Some(Box::new(details)),
         })
     }
 }
 
 impl Grant {
-    /// The permissions of a publishable key, under a random peer id.
+    /// Returns the permissions of a publishable key, with a random peer id.
     #[must_use]
     pub fn of_publishable_key(key: Arc<AppKey>, entropy: [u8; 16]) -> Self {
         let peer = uuid::Builder::from_random_bytes(entropy).into_uuid();
         Self::of_key(key, smol_str::format_smolstr!("{peer}"))
     }
 
-    /// All the permissions of a key, for this peer.
+    /// Returns all permissions of a key, for the given peer id.
     #[must_use]
     pub fn of_key(key: Arc<AppKey>, peer: SmolStr) -> Self {
         Self {
@@ -222,7 +230,7 @@ impl Grant {
         }
     }
 
-    /// An agent's permissions as a peer of the bound app.
+    /// Returns the permissions of an agent that connects to the app that it is bound to.
     #[must_use]
     pub fn of_agent(
         app: &App,
@@ -246,11 +254,11 @@ impl Grant {
         let expires_at = principal
             .expires_at
             .map(|end| end.unix_ms().div_euclid(1_000));
-        let described = metadata.map(|metadata| Described::new(&peer, metadata));
-        let terms = Terms {
+        let profile = metadata.map(|metadata| Described::new(&peer, metadata));
+        let details = Terms {
             expires_at,
             channels: None,
-            described,
+            described: profile,
         };
 
         let may_write = principal.scopes.allows(Scope::Write);
@@ -264,29 +272,27 @@ impl Grant {
             key: Arc::new(key),
             peer,
             actions,
-            terms: Some(Box::new(terms)),
+            terms: Some(Box::new(details)),
         }
     }
 
-    /// In Unix seconds.
+    /// Returns when the credential expires, in Unix seconds.
     #[must_use]
     pub fn expires_at(&self) -> Option<i64> {
         self.terms.as_ref()?.expires_at
     }
 
-    /// Peer metadata, shown to others.
+    /// Returns the metadata that other peers can see.
     #[must_use]
     pub fn metadata(&self) -> Option<&Json> {
-        self.described().map(|described| &described.metadata)
+        self.described().map(|profile| &profile.metadata)
     }
 
-    /// The peer as presence lists it.
+    /// Returns the peer's entry in member lists.
     #[must_use]
     pub fn entry(&self) -> Json {
-        self.described().map_or_else(
-            || entry(&self.peer, None),
-            |described| described.entry.clone(),
-        )
+        self.described()
+            .map_or_else(|| entry(&self.peer, None), |profile| profile.entry.clone())
     }
 
     fn described(&self) -> Option<&Described> {
@@ -297,11 +303,12 @@ impl Grant {
         self.terms.as_ref()?.channels.as_deref()
     }
 
-    /// Whether the token itself names a channel, and not only by a pattern.
+    /// Returns whether the token lists this exact channel. A match through a pattern does not
+    /// count.
     #[must_use]
     pub fn names(&self, channel: &str) -> bool {
         self.channels()
-            .is_some_and(|channels| channels.written().iter().any(|written| written == channel))
+            .is_some_and(|channels| channels.written().iter().any(|source| source == channel))
     }
 
     /// Checks an action that has no channel.
@@ -316,10 +323,10 @@ impl Grant {
     /// Checks that the action is permitted, and that both key and token cover the channel.
     pub fn may_on(&self, action: Action, channel: &str) -> Result<(), Problem> {
         self.may(action)?;
-        let is_named = self
+        let token_allows = self
             .channels()
             .is_none_or(|channels| channels.match_name(channel));
-        if is_named && self.key.channel_patterns.match_name(channel) {
+        if token_allows && self.key.channel_patterns.match_name(channel) {
             Ok(())
         } else {
             Err(Problem::ChannelNotAuthorized)
@@ -329,10 +336,10 @@ impl Grant {
     /// Checks that subscribing is permitted on every channel that the pattern matches.
     pub fn may_listen(&self, pattern: &Pattern) -> Result<(), Problem> {
         self.may(Action::Subscribe)?;
-        let is_named = self
+        let token_allows = self
             .channels()
             .is_none_or(|channels| channels.cover(pattern));
-        if is_named && self.key.channel_patterns.cover(pattern) {
+        if token_allows && self.key.channel_patterns.cover(pattern) {
             Ok(())
         } else {
             Err(Problem::ChannelNotAuthorized)

@@ -1,5 +1,5 @@
-//! Interventions: stored questions to a person, each with an addressee, a deadline and an optional
-//! default answer.
+//! An intervention is a stored question to a person who uses a realtime client. It has a recipient,
+//! a deadline and an optional default answer.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -105,18 +105,14 @@ pub struct Intervention {
 
 /// Compares JSON by value.
 fn is_same(a: &Json, b: &Json) -> bool {
-    a == b
-        || a.parse::<Value>()
-            .ok()
-            .zip(b.parse::<Value>().ok())
-            .is_some_and(|(a, b)| a == b)
+    a == b || matches!((a.parse::<Value>(), b.parse::<Value>()), (Ok(a), Ok(b)) if a == b)
 }
 
 impl Question {
     /// Validates the question and opens an intervention.
     ///
     /// # Errors
-    /// `invalid_peer_id`, or a field is out of bounds.
+    /// Fails if a peer id is invalid or a field is out of bounds.
     pub fn ask(
         self,
         from: &str,
@@ -136,11 +132,12 @@ impl Question {
         check_peer(from)?;
         key.as_deref().map(check_key).transpose()?;
 
-        let fits = |default: &Json| {
+        let is_permitted = |default: &Json| {
             options
                 .as_ref()
                 .is_none_or(|options| options.iter().any(|option| is_same(option, default)))
         };
+
         if !(1..=DEADLINE_MS_MAX).contains(&deadline_ms) {
             return Err(INVALID_DEADLINE);
         }
@@ -152,7 +149,10 @@ impl Question {
             return Err(INVALID_OPTIONS);
         }
 
-        if default.as_ref().is_some_and(|default| !fits(default)) {
+        if default
+            .as_ref()
+            .is_some_and(|default| !is_permitted(default))
+        {
             return Err(INVALID_DEFAULT);
         }
 
@@ -177,12 +177,19 @@ impl Question {
 }
 
 impl Intervention {
-    /// Applies a peer's answer and returns the updated intervention; `None` for a repeat.
+    /// Applies a peer's answer, and returns the updated intervention. Returns `None` if the peer
+    /// has already given the same answer.
     ///
     /// # Errors
-    /// The question is for another peer or already settled, or the answer is not among its options.
-    pub fn answer(&self, by: &str, answer: Json, now: Timestamp) -> Result<Option<Self>, Problem> {
-        if self.to != by {
+    /// Fails if the question is for another peer or is already settled, or if the answer is not
+    /// among its options.
+    pub fn answer(
+        &self,
+        answered_by: &str,
+        answer: Json,
+        now: Timestamp,
+    ) -> Result<Option<Self>, Problem> {
+        if self.to != answered_by {
             return Err(Problem::NoQuestion);
         }
 
@@ -190,9 +197,9 @@ impl Intervention {
             && self
                 .answer
                 .as_ref()
-                .is_some_and(|known| is_same(known, &answer))
+                .is_some_and(|previous| is_same(previous, &answer))
         {
-            // A retry: the first acknowledgement may have been lost.
+            // This is a retry, because the first acknowledgement may have been lost.
             return Ok(None);
         }
 
@@ -222,7 +229,7 @@ impl Intervention {
         self.settled(status, self.default.clone(), now)
     }
 
-    /// Withdraws the question on behalf of the asker.
+    /// Cancels the question on behalf of its sender.
     #[must_use]
     pub fn cancel(&self, now: Timestamp) -> Self {
         self.settled(Status::Cancelled, None, now)
@@ -237,7 +244,8 @@ impl Intervention {
         }
     }
 
-    /// The `intervention` frame while open; afterwards `intervention_reply` with the answer.
+    /// Encodes an `intervention` frame while the question is open, and an `intervention_reply`
+    /// frame afterwards.
     #[must_use]
     pub fn frame(&self) -> Json {
         #[derive(Serialize)]

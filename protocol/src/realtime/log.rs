@@ -1,10 +1,10 @@
-//! Channel history: numbering messages as they are stored, and ordering them as a node receives
-//! them.
+//! Numbers the messages of a channel with history as they are stored, and puts them back in order
+//! as a node receives them.
 //!
-//! The store assigns the numbers. Unlike a task stream, a channel needs no owner: most are quiet,
-//! and a publication shares its transaction with whatever else waits. Nodes may receive messages
-//! out of order or miss some. Each delivers them once and in order, and reads a gap from the store
-//! if it does not fill within 50 ms.
+//! The store assigns the sequence numbers (seqs), so a channel needs no owner node. That suits
+//! channels because most of them are quiet, and their messages can share transactions. A node may
+//! receive messages out of order or miss some. It delivers each message once and in order, and
+//! reads missing messages from the store if they do not arrive within 50 ms.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -21,10 +21,11 @@ use crate::tasks::record::terms::Lane;
 /// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and
 /// age limits.
 pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// Maximum messages buffered behind a gap. Later ones are read from the store.
+/// How many messages are buffered after a gap. Later messages are read from the store.
 const EARLY_MAX: usize = 1_024;
 
-/// Clock skew allowance: a message stamped this long after another was received is certainly newer.
+/// The largest expected clock difference between nodes. If a message's timestamp is this much later
+/// than the arrival of another message, it is certainly the newer message.
 const CLOCKS_DIFFER_MS: i64 = 10_000;
 
 /// The id of a channel in the store.
@@ -34,14 +35,14 @@ pub type ChannelId = [u8; 16];
 #[must_use]
 pub fn channel_id(app: AppId, channel: &str) -> ChannelId {
     let hash = hash(&[app.as_bytes(), channel.as_bytes()]);
-    std::array::from_fn(|at| hash[at])
+    std::array::from_fn(|index| hash[index])
 }
 
 /// Id, seq and time of a stored message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageStamp {
     pub id: MessageId,
-    /// Its number in the channel, from 1.
+    /// The message's number in its channel, starting from 1.
     pub seq: u64,
     /// When it was published, in milliseconds since 1970.
     pub ts: i64,
@@ -61,17 +62,20 @@ pub struct Publication {
     pub key: Option<Hash>,
     /// The message's envelope, as sent between nodes.
     pub said: Json,
-    /// Copies to queue for groups, unless it is a duplicate.
+    /// The copies to add to the work queues of the channel's groups, unless the message is a
+    /// duplicate.
     pub copies: Vec<GroupMessage>,
 }
 
-/// A message for a group whose members have slots.
+/// A copy of a message for a group whose members acknowledge each message. It is delivered through
+/// a work queue.
 #[derive(Clone, Debug)]
 pub struct GroupMessage {
     pub id: TaskId,
     pub app: AppId,
-    /// Where the group's messages wait.
+    /// The group's work queue.
     pub lane: Lane,
+    /// The message's envelope, as sent between nodes.
     pub said: Json,
     pub now: Timestamp,
 }
@@ -96,7 +100,7 @@ pub struct Position {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stored {
     New(MessageStamp),
-    /// A duplicate of this earlier message with the same key.
+    /// The message is a duplicate of this earlier message, which had the same idempotency key.
     Before(MessageStamp),
 }
 
@@ -104,7 +108,7 @@ impl Stored {
     #[must_use]
     pub const fn kept(self) -> MessageStamp {
         match self {
-            Self::New(kept) | Self::Before(kept) => kept,
+            Self::New(stamp) | Self::Before(stamp) => stamp,
         }
     }
 }
@@ -118,33 +122,34 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Assigns the next seq, or returns the original for a duplicate.
+    /// Assigns the next seq to a message. For a duplicate, returns the original message's id and
+    /// seq instead.
     pub fn take(&mut self, publication: &Publication) -> Stored {
         let Publication {
             channel,
             id,
             now,
             key,
-            said,
+            said: envelope,
             ..
         } = publication;
-        if let Some(known) = key.and_then(|key| self.known.get(&(*channel, key))) {
-            return Stored::Before(*known);
+        if let Some(original) = key.and_then(|key| self.known.get(&(*channel, key))) {
+            return Stored::Before(*original);
         }
 
         let position = self.positions.entry(*channel).or_default();
         position.seq += 1;
-        position.bytes += said.as_bytes().len() as u64;
-        let kept = MessageStamp {
+        position.bytes += envelope.as_bytes().len() as u64;
+        let stamp = MessageStamp {
             id: *id,
             seq: position.seq,
             ts: now.unix_ms(),
         };
 
         if let Some(key) = key {
-            self.known.insert((*channel, *key), kept);
+            self.known.insert((*channel, *key), stamp);
         }
-        Stored::New(kept)
+        Stored::New(stamp)
     }
 }
 
@@ -153,10 +158,11 @@ impl Batch {
 pub struct InOrder<T> {
     /// Seq of the last delivered message; `None` before [`Self::begin`].
     position: Option<u64>,
-    /// When the buffer last began or received a message, in Unix milliseconds.
+    /// When the buffer was started or last received a message, in Unix milliseconds.
     position_at: i64,
     /// The highest seq seen.
     heard_of: u64,
+    /// The messages that arrived before their predecessors, by seq.
     early: BTreeMap<u64, T>,
 }
 
@@ -213,9 +219,9 @@ impl<T> InOrder<T> {
 
         if self.position.is_some_and(|position| position + 1 == seq) {
             self.position = Some(seq);
-            let mut next = vec![message];
-            next.extend(self.next());
-            return next;
+            let mut deliverable = vec![message];
+            deliverable.extend(self.next());
+            return deliverable;
         }
 
         self.early.insert(seq, message);
@@ -226,18 +232,19 @@ impl<T> InOrder<T> {
     }
 
     fn next(&mut self) -> Vec<T> {
-        let mut next = Vec::new();
+        let mut deliverable = Vec::new();
         while let Some(message) = self
             .position
             .and_then(|position| self.early.remove(&(position + 1)))
         {
             self.position = self.position.map(|position| position + 1);
-            next.push(message);
+            deliverable.push(message);
         }
-        next
+        deliverable
     }
 
-    /// The missing range `(after, up_to]`, if any.
+    /// Returns the first range of missing seqs. It starts after the first number, and includes the
+    /// second.
     #[must_use]
     pub fn gap(&self) -> Option<(u64, u64)> {
         let position = self.position?;

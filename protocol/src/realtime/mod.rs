@@ -1,5 +1,6 @@
-//! Realtime channels at `/v1`: an app's peers subscribe, publish, track presence and send direct
-//! messages.
+//! The protocol of the realtime channels at `/v1`. A client, called a *peer*, belongs to an *app*.
+//! It can subscribe to the app's channels, publish to them, see who else is present, and send
+//! direct messages to other peers.
 //!
 //! # Layout
 //! * [`app`]: apps and keys; [`grant`]: a connection's permissions
@@ -25,8 +26,8 @@ pub mod problem;
 pub mod request;
 pub mod room;
 
-/// Maximum size of a message's `data` as decoded UTF-8. Advertised in `welcome`.
+/// The maximum size of a message's `data` as decoded UTF-8. It is announced in the `welcome` frame.
 pub const DATA_BYTES_MAX: usize = 65_536;
-/// Maximum size of a client frame. Larger than the data limit, because some clients escape three
-/// bytes as six.
+/// The maximum size of a client frame. It is larger than the data limit, because some clients
+/// escape a three-byte character as six bytes.
 pub const FRAME_BYTES_MAX: usize = 4 * DATA_BYTES_MAX;

@@ -1,10 +1,10 @@
-//! Names of channels and peers.
+//! Validates the names of realtime channels and the ids of peers (realtime clients).
 
 use super::problem::Problem;
 
 pub const CHANNEL_CHARS_MAX: usize = 256;
-/// Maximum length of a peer id. It is in bytes, because the id is a key of presence, which other
-/// nodes bound.
+/// The maximum length of a peer id. It is measured in bytes because the id is used as a presence
+/// key, and other nodes limit the size of those keys.
 pub const PEER_BYTES_MAX: usize = 128;
 /// Channel prefixes reserved for the server, matched case-insensitively.
 const RESERVED: [&str; 3] = ["_metered/", "_internal/", "_system/"];
@@ -24,11 +24,11 @@ pub fn check_channel(name: &str) -> Result<(), Problem> {
         return Err(Problem::InvalidChannel);
     }
 
-    let begins = |prefix: &&str| {
+    let has_prefix = |prefix: &&str| {
         name.get(..prefix.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     };
-    if RESERVED.iter().any(begins) {
+    if RESERVED.iter().any(has_prefix) {
         Err(Problem::ChannelReserved)
     } else {
         Ok(())
@@ -37,8 +37,8 @@ pub fn check_channel(name: &str) -> Result<(), Problem> {
 
 /// Checks the id of a peer.
 pub fn check_peer(id: &str) -> Result<(), Problem> {
-    let fits = !id.is_empty() && id.len() <= PEER_BYTES_MAX && id.chars().all(is_printable);
-    if fits {
+    let is_valid = !id.is_empty() && id.len() <= PEER_BYTES_MAX && id.chars().all(is_printable);
+    if is_valid {
         Ok(())
     } else {
         Err(Problem::InvalidPeerId)

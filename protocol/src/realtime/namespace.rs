@@ -1,5 +1,6 @@
-//! Namespaces enable history and work-sharing groups by channel prefix. Both extend the hosted
-//! service's protocol.
+//! A namespace holds the settings for an app's realtime channels that share a name prefix. It can
+//! enable history, and groups of subscribers that divide the messages among themselves. This module
+//! also parses the subscription options for both features.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +41,7 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// The cutoff: messages published before it have expired.
+    /// Returns the time before which messages have expired.
     #[must_use]
     pub fn gone_before(self, now: Timestamp) -> Timestamp {
         now.plus_ms(-i64::try_from(self.ms).unwrap_or(i64::MAX))
@@ -59,18 +60,19 @@ pub struct Namespace {
     pub groups: bool,
 }
 
-/// The namespace of a channel: of several, the one with the longest prefix.
+/// Returns the namespace of a channel. If several match, the longest prefix wins.
 #[must_use]
 pub fn of<'a>(namespaces: &'a [Namespace], channel: &str) -> Option<&'a Namespace> {
-    let fitting = namespaces
+    let matching = namespaces
         .iter()
         .filter(|namespace| channel.starts_with(&namespace.prefix));
-    fitting.max_by_key(|namespace| namespace.prefix.len())
+    matching.max_by_key(|namespace| namespace.prefix.len())
 }
 
 /// Where a history replay starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
+    /// The messages after this sequence number.
     Since(u64),
     /// The last N messages.
     Last(u64),
@@ -87,14 +89,14 @@ pub struct SubscribeOptions {
 }
 
 impl SubscribeOptions {
-    /// Fills in the options that the channel's name has. A field wins, so a client can resume under
-    /// the same name.
+    /// Fills in missing options from the options in the channel's name. The frame's own fields take
+    /// precedence, so that a client can resume a subscription under the same name.
     #[must_use]
-    pub fn or(self, of_name: Self) -> Self {
+    pub fn or(self, from_name: Self) -> Self {
         Self {
-            from: self.from.or(of_name.from),
-            group: self.group.or(of_name.group),
-            slots: self.slots.or(of_name.slots),
+            from: self.from.or(from_name.from),
+            group: self.group.or(from_name.group),
+            slots: self.slots.or(from_name.slots),
         }
     }
 }
@@ -105,33 +107,33 @@ pub fn is_group(name: &str) -> bool {
     !name.is_empty() && name.len() <= GROUP_BYTES_MAX && name.chars().all(is_printable)
 }
 
-/// Splits options off a channel name, for clients that have no fields for them:
-/// `jobs?group=researchers`, `room?last=10`. `None` for an ordinary name.
+/// Splits the options off a name such as `jobs?group=researchers` or `room?last=10`. This syntax
+/// serves clients that have no fields for the options. Returns `None` for an ordinary name.
 #[must_use]
 pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Problem>)> {
     let (channel, query) = name
         .split_once('?')
         .filter(|(channel, _)| !channel.is_empty())?;
     let params = Params::parse(query).ok()?;
-    let is_wish = |name: &str| {
+    let is_option = |name: &str| {
         ["since", "last", "group"]
             .iter()
-            .any(|wish| wish.eq_ignore_ascii_case(name))
+            .any(|option| option.eq_ignore_ascii_case(name))
     };
-    if !params.iter().any(|(name, _)| is_wish(name)) {
+    if !params.iter().any(|(name, _)| is_option(name)) {
         return None;
     }
 
-    let mut wishes = SubscribeOptions::default();
+    let mut options = SubscribeOptions::default();
     for (name, _) in params.iter() {
         let text = params.text(name).unwrap_or_default().trim();
         let number = whole_numbers::parse(text);
         match (name.to_ascii_lowercase().as_str(), number) {
-            ("since", Some(seq)) => wishes.from = Some(Start::Since(seq)),
-            ("last", Some(count)) => wishes.from = wishes.from.or(Some(Start::Last(count))),
-            ("group", _) if is_group(text) => wishes.group = Some(text.to_owned()),
+            ("since", Some(seq)) => options.from = Some(Start::Since(seq)),
+            ("last", Some(count)) => options.from = options.from.or(Some(Start::Last(count))),
+            ("group", _) if is_group(text) => options.group = Some(text.to_owned()),
             ("slots", Some(slots)) if slots <= SLOTS_MAX as u64 => {
-                wishes.slots = Some(slots as usize)
+                options.slots = Some(slots as usize)
             }
             ("slots", _) => return Some((channel, Err(INVALID_SLOTS))),
             ("since", _) => return Some((channel, Err(INVALID_SINCE))),
@@ -141,7 +143,7 @@ pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Probl
         }
     }
 
-    Some((channel, Ok(wishes)))
+    Some((channel, Ok(options)))
 }
 
 #[cfg(test)]

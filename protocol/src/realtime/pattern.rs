@@ -1,8 +1,8 @@
-//! Channel name patterns: `*` matches any run without `/`, `**` any run, and a backslash escapes
-//! the next character.
+//! Matches channel names against patterns. `*` matches any text without `/`, `**` matches any text,
+//! and a backslash escapes the next character.
 //!
-//! Matching never backtracks: a bit set tracks all pattern positions at once, so time grows with
-//! the lengths of name and pattern, not with their product.
+//! Matching never backtracks. A bit set tracks all positions in the pattern at once, so the time
+//! grows with the sum of the lengths of the name and the pattern, not with their product.
 
 use super::names::{CHANNEL_CHARS_MAX, is_printable};
 
@@ -14,8 +14,9 @@ pub struct Pattern(Box<[Part]>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     Char(char),
-    /// Any run without `/`.
+    /// `*`, which matches any text without `/`.
     Run,
+    /// `**`, which matches any text.
     Any,
 }
 
@@ -31,27 +32,25 @@ struct Places([u64; WORDS]);
 const WORDS: usize = PATTERN_CHARS_MAX / 64 + 1;
 
 impl Places {
-    fn insert(&mut self, place: usize) {
-        self.0[place / 64] |= 1 << (place % 64);
+    fn insert(&mut self, state: usize) {
+        self.0[state / 64] |= 1 << (state % 64);
     }
 
-    fn has(&self, place: usize) -> bool {
-        self.0[place / 64] & 1 << (place % 64) != 0
+    fn has(&self, state: usize) -> bool {
+        self.0[state / 64] & 1 << (state % 64) != 0
     }
 
     fn both(mut self, other: &Self) -> Self {
-        self.0
-            .iter_mut()
-            .zip(other.0)
-            .for_each(|(word, other)| *word &= other);
+        for (word, other) in self.0.iter_mut().zip(other.0) {
+            *word &= other;
+        }
         self
     }
 
     fn either(mut self, other: &Self) -> Self {
-        self.0
-            .iter_mut()
-            .zip(other.0)
-            .for_each(|(word, other)| *word |= other);
+        for (word, other) in self.0.iter_mut().zip(other.0) {
+            *word |= other;
+        }
         self
     }
 
@@ -59,7 +58,9 @@ impl Places {
     fn next(mut self) -> Self {
         let mut carried = 0;
         for word in &mut self.0 {
-            (carried, *word) = (*word >> 63, *word << 1 | carried);
+            let top_bit = *word >> 63;
+            *word = (*word << 1) | carried;
+            carried = top_bit;
         }
         self
     }
@@ -91,7 +92,7 @@ impl Pattern {
         Ok(Self(parts.into()))
     }
 
-    /// The only name that a pattern without wildcards matches.
+    /// Returns the only name that the pattern matches, or `None` if it has a wildcard.
     #[must_use]
     pub fn literal(&self) -> Option<String> {
         let character = |part: &Part| match part {
@@ -106,76 +107,82 @@ impl Pattern {
         self.takes(name.chars().map(Part::Char))
     }
 
-    /// Whether this matches every name that `other` does. Conservative: it compares part by part.
+    /// Returns whether this pattern matches every name that `other` matches. It compares the
+    /// patterns part by part, so it may wrongly return `false`, but never wrongly returns `true`.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.takes(other.0.iter().copied())
     }
 
-    fn takes(&self, mut read: impl Iterator<Item = Part>) -> bool {
-        // Fast path: most mismatches are in the literal prefix.
+    fn takes(&self, mut input: impl Iterator<Item = Part>) -> bool {
+        // Most mismatches are in the literal prefix, so that is checked first.
         let mut parts = self.0.iter().enumerate();
-        let wide = loop {
+        let first_wildcard = loop {
             match parts.next() {
-                Some((_, Part::Char(character))) if read.next() == Some(Part::Char(*character)) => {
-                }
+                Some((_, Part::Char(character)))
+                    if input.next() == Some(Part::Char(*character)) => {}
                 Some((_, Part::Char(_))) => return false,
-                Some((at, _)) => break at,
-                None => return read.next().is_none(),
+                Some((index, _)) => break index,
+                None => return input.next().is_none(),
             }
         };
 
-        let mut runs = Places::default();
-        let mut any = Places::default();
+        // Group the remaining positions by what they match.
+        let mut stars = Places::default();
+        let mut double_stars = Places::default();
         let mut characters = Vec::new();
-        for (at, part) in self.0.iter().enumerate().skip(wide) {
+        for (index, part) in self.0.iter().enumerate().skip(first_wildcard) {
             match part {
-                Part::Run => runs.insert(at),
-                Part::Any => any.insert(at),
-                Part::Char(character) => characters.push((*character, at)),
+                Part::Run => stars.insert(index),
+                Part::Any => double_stars.insert(index),
+                Part::Char(character) => characters.push((*character, index)),
             }
         }
 
         characters.sort_unstable();
-        let all = runs.either(&any);
-        let mut places_of: Vec<(char, Places)> = Vec::new();
-        for (character, at) in characters {
-            if places_of.last().is_none_or(|(last, _)| *last != character) {
-                places_of.push((character, Places::default()));
+        let wildcards = stars.either(&double_stars);
+        let mut states_by_character: Vec<(char, Places)> = Vec::new();
+        for (character, index) in characters {
+            if states_by_character
+                .last()
+                .is_none_or(|(last, _)| *last != character)
+            {
+                states_by_character.push((character, Places::default()));
             }
-            if let Some((_, places)) = places_of.last_mut() {
-                places.insert(at);
+            if let Some((_, states)) = states_by_character.last_mut() {
+                states.insert(index);
             }
         }
 
         // A wildcard also matches the empty string. Wildcards are never adjacent, so one step
         // suffices.
-        let past_empty_runs = |places: Places| places.either(&places.both(&all).next());
-        let mut places = Places::default();
-        places.insert(wide);
-        places = past_empty_runs(places);
+        let skip_empty_wildcards = |states: Places| states.either(&states.both(&wildcards).next());
+        let mut states = Places::default();
+        states.insert(first_wildcard);
+        states = skip_empty_wildcards(states);
 
-        for part in read {
-            let stays = if matches!(part, Part::Any | Part::Char('/')) {
-                &any
+        for part in input {
+            // A state at a wildcard stays active if the wildcard can absorb this part of the input.
+            let absorbing = if matches!(part, Part::Any | Part::Char('/')) {
+                &double_stars
             } else {
-                &all
+                &wildcards
             };
-            let mut next = places.both(stays);
+            let mut next = states.both(absorbing);
             if let Part::Char(character) = part
-                && let Ok(found) =
-                    places_of.binary_search_by_key(&character, |(character, _)| *character)
+                && let Ok(found) = states_by_character
+                    .binary_search_by_key(&character, |(character, _)| *character)
             {
-                next = next.either(&places.both(&places_of[found].1).next());
+                next = next.either(&states.both(&states_by_character[found].1).next());
             }
 
-            places = past_empty_runs(next);
-            if places == Places::default() {
+            states = skip_empty_wildcards(next);
+            if states == Places::default() {
                 return false;
             }
         }
 
-        places.has(self.0.len())
+        states.has(self.0.len())
     }
 }
 

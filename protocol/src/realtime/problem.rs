@@ -1,8 +1,9 @@
-//! Error codes of `/v1`, used in `error` frames and HTTP responses.
+//! The error codes of the realtime protocol at `/v1`. They are used in `error` frames and in HTTP
+//! responses.
 
 macro_rules! problems {
     ($($name:ident = $code:literal, $status:literal, $meaning:literal;)*) => {
-        /// A refusal with a stable name. The connection stays open.
+        /// An error with a stable code. The connection stays open.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Problem {
             $(#[doc = $meaning] $name,)*
@@ -18,7 +19,7 @@ macro_rules! problems {
                 match self { $(Self::$name => $code,)* Self::Invalid(_) => Self::InvalidRequest.code() }
             }
 
-            /// The HTTP status of an answer.
+            /// The HTTP status of the error response.
             #[must_use]
             pub const fn http_status(self) -> u16 {
                 match self { $(Self::$name => $status,)* Self::Invalid(_) => Self::InvalidRequest.http_status() }

@@ -1,4 +1,4 @@
-//! Parses and validates client frames.
+//! Parses and validates the frames that realtime clients send.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -29,7 +29,6 @@ pub struct Request<'a> {
     pub asked: Result<ClientRequest<'a>, Problem>,
 }
 
-/// What a client asks for.
 #[derive(Debug)]
 pub enum ClientRequest<'a> {
     Subscribe {
@@ -54,28 +53,31 @@ pub enum ClientRequest<'a> {
         to: String,
         data: &'a RawValue,
     },
-    /// Opens an intervention.
+    /// Sends a question to a person.
     Ask(Box<Question>),
-    /// Reads an intervention's status.
+    /// Reads the status of a question.
     Look(InterventionId),
+    /// Answers a question.
     Answer {
         id: InterventionId,
         answer: &'a RawValue,
     },
     Ping,
-    /// A group member acts on a message it has claimed.
+    /// A group member completes, releases or renews a message that it has claimed.
     Settle(Delivery, Act),
 }
 
-/// A member's claim on a message.
+/// Identifies a group member's claim on a message.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Delivery {
-    /// Names the message within its group.
+    /// The id of the message in its group's work queue.
     pub id: TaskId,
-    /// Counts the claims on it, from 1.
+    /// How many times the message has been claimed, starting from 1.
     pub attempt: u32,
 }
 
+/// All fields that any type of frame can have. They are kept as raw JSON, so that each invalid
+/// field can get its own error.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Envelope<'a> {
@@ -115,10 +117,10 @@ fn text(value: Option<&RawValue>) -> Option<String> {
     serde_json::from_str(value?.get()).ok()
 }
 
-/// Parses a whole number from a JSON number or string.
-fn number(value: Option<&RawValue>, otherwise: Problem) -> Result<Option<u64>, Problem> {
+/// Parses a non-negative integer from a JSON number or string.
+fn number(value: Option<&RawValue>, error: Problem) -> Result<Option<u64>, Problem> {
     value
-        .map(|value| whole_numbers::parse(value.get().trim_matches('"').trim()).ok_or(otherwise))
+        .map(|value| whole_numbers::parse(value.get().trim_matches('"').trim()).ok_or(error))
         .transpose()
 }
 
@@ -139,22 +141,23 @@ pub fn check_key(key: &str) -> Result<(), Problem> {
     }
 }
 
-fn wishes(envelope: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
-    let since = number(envelope.since, INVALID_SINCE)?;
-    let last = number(envelope.last, INVALID_LAST)?;
-    let group = envelope
+fn wishes(fields: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
+    let since = number(fields.since, INVALID_SINCE)?;
+    let last = number(fields.last, INVALID_LAST)?;
+    let group = fields
         .group
         .map(|group| text(Some(group)).filter(|group| is_group(group)));
-    let slots = number(envelope.slots, INVALID_SLOTS)?
+    let slots = number(fields.slots, INVALID_SLOTS)?
         .map(|slots| usize::try_from(slots).unwrap_or(usize::MAX));
-    let names_group = || {
-        text(envelope.channel).is_some_and(|name| {
+    let has_group_in_name = || {
+        text(fields.channel).is_some_and(|name| {
             split_options(&name)
                 .is_some_and(|(_, options)| options.is_ok_and(|options| options.group.is_some()))
         })
     };
 
-    if slots.is_some_and(|slots| slots > SLOTS_MAX || group.is_none() && !names_group()) {
+    let lacks_group = || group.is_none() && !has_group_in_name();
+    if slots.is_some_and(|slots| slots > SLOTS_MAX || lacks_group()) {
         return Err(INVALID_SLOTS);
     }
 
@@ -198,11 +201,11 @@ pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
     if deeper_than(frame.as_bytes(), depth_max) {
         return malformed;
     }
-    let Ok(envelope) = serde_json::from_str::<Envelope<'_>>(frame) else {
+    let Ok(fields) = serde_json::from_str::<Envelope<'_>>(frame) else {
         return malformed;
     };
 
-    let id = envelope.request_id.filter(|id| id.get() != "null");
+    let id = fields.request_id.filter(|id| id.get() != "null");
     let is_id = |id: &RawValue| {
         text(Some(id)).is_some_and(|id| (1..=REQUEST_ID_CHARS_MAX).contains(&id.chars().count()))
     };
@@ -212,56 +215,56 @@ pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
 
     Request {
         id,
-        asked: asked(frame, &envelope),
+        asked: asked(frame, &fields),
     }
 }
 
-fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, Problem> {
-    let channel = || text(envelope.channel).ok_or(Problem::InvalidChannel);
-    let checked = || {
+fn asked<'a>(frame: &str, fields: &Envelope<'a>) -> Result<ClientRequest<'a>, Problem> {
+    let channel = || text(fields.channel).ok_or(Problem::InvalidChannel);
+    let valid_channel = || {
         let channel = channel()?;
         check_channel(&channel).map(|()| channel)
     };
     let data = || {
-        let data = envelope.data.ok_or(Problem::MissingData)?;
+        let data = fields.data.ok_or(Problem::MissingData)?;
         check_data(data.get()).map(|()| data)
     };
 
-    let settle = |act| {
-        let delivery = envelope
+    let settle = |action| {
+        let delivery = fields
             .delivery
             .and_then(|delivery| read_object(delivery.get()).ok());
         delivery
-            .map(|delivery| ClientRequest::Settle(delivery, act))
+            .map(|delivery| ClientRequest::Settle(delivery, action))
             .ok_or(INVALID_DELIVERY)
     };
 
-    let kind = text(envelope.kind).ok_or(Problem::MalformedMessage)?;
+    let kind = text(fields.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
         "subscribe" => Ok(ClientRequest::Subscribe {
-            channel: checked()?,
-            with_metadata: envelope
+            channel: valid_channel()?,
+            with_metadata: fields
                 .include_sender_metadata
-                .is_some_and(|wanted| wanted.get() == "true"),
-            wishes: wishes(envelope)?,
+                .is_some_and(|value| value.get() == "true"),
+            wishes: wishes(fields)?,
         }),
         "unsubscribe" => Ok(ClientRequest::Unsubscribe {
             channel: channel()?,
         }),
         "publish" => Ok(ClientRequest::Publish {
-            channel: checked()?,
+            channel: valid_channel()?,
             data: data()?,
-            key: key(envelope.idempotency_key)?,
+            key: key(fields.idempotency_key)?,
         }),
         "send" => {
-            let to = text(envelope.to).ok_or(Problem::InvalidPeerId)?;
+            let to = text(fields.to).ok_or(Problem::InvalidPeerId)?;
             check_peer(&to)?;
             Ok(ClientRequest::Send { to, data: data()? })
         }
         "done" => settle(Act::Complete(Json::null())),
         "renew" => settle(Act::Renew(Report::default())),
         "release" => {
-            let delay_ms = number(envelope.delay_ms, INVALID_DELAY)?
+            let delay_ms = number(fields.delay_ms, INVALID_DELAY)?
                 .map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).min(MESSAGE_KEPT_MS));
             settle(Act::Release {
                 delay_ms,
@@ -269,13 +272,11 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, 
             })
         }
         "ping" => Ok(ClientRequest::Ping),
-        "intervention" if envelope.id.is_some() => {
-            intervention(envelope.id).map(ClientRequest::Look)
-        }
+        "intervention" if fields.id.is_some() => intervention(fields.id).map(ClientRequest::Look),
         "intervention" => question(frame).map(|question| ClientRequest::Ask(Box::new(question))),
         "intervention_reply" => {
-            let id = intervention(envelope.id)?;
-            envelope
+            let id = intervention(fields.id)?;
+            fields
                 .answer
                 .map(|answer| ClientRequest::Answer { id, answer })
                 .ok_or(Problem::MissingData)
@@ -293,7 +294,8 @@ pub fn check_data(json: &str) -> Result<(), Problem> {
     }
 }
 
-/// A JSON value's size for the data limit, counting `\u` escapes as the characters they encode.
+/// Returns the size of a JSON value for the data limit. A `\u` escape counts as the character that
+/// it encodes.
 #[must_use]
 pub fn data_bytes(json: &str) -> usize {
     let mut bytes = json.len();
@@ -302,15 +304,19 @@ pub fn data_bytes(json: &str) -> usize {
     }
 
     let text = json.as_bytes();
-    let mut at = 0;
-    while let Some(found) = memchr::memchr(b'\\', &text[at..]) {
-        at += found;
-        let unit = text
-            .get(at + 2..at + 6)
-            .filter(|_| text.get(at + 1) == Some(&b'u'));
-        let unit =
-            unit.and_then(|digits| u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
-        bytes -= match unit {
+    let mut offset = 0;
+    while let Some(found) = memchr::memchr(b'\\', &text[offset..]) {
+        offset += found;
+        let is_unicode_escape = text.get(offset + 1) == Some(&b'u');
+        let code_unit = match text.get(offset + 2..offset + 6) {
+            Some(digits) if is_unicode_escape => std::str::from_utf8(digits)
+                .ok()
+                .and_then(|digits| u16::from_str_radix(digits, 16).ok()),
+            _ => None,
+        };
+
+        // Subtract the difference between the six bytes of the escape and the character's size.
+        bytes -= match code_unit {
             // A surrogate is half of a four-byte character.
             Some(0xD800..=0xDFFF) => 4,
             Some(0x80..=0x7FF) => 4,
@@ -318,7 +324,7 @@ pub fn data_bytes(json: &str) -> usize {
             // Control characters stay as they are.
             _ => 0,
         };
-        at += if unit.is_some() { 6 } else { 2 };
+        offset += if code_unit.is_some() { 6 } else { 2 };
     }
 
     bytes

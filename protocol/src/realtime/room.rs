@@ -1,8 +1,9 @@
-//! Channel presence for one node's subscribers: a snapshot, then joins and leaves.
+//! Tracks which peers (realtime clients) are in a channel, and encodes the `presence` frames for
+//! the channel's subscribers: first a snapshot of all peers, then diffs with joins and leaves.
 //!
-//! A peer appears once, however many connections it has. Clients drop the connection on a frame
-//! over 1 MiB and would get the same frame on reconnect, so large snapshots omit metadata and large
-//! diffs are split.
+//! A peer appears once, however many connections it has. Clients drop the connection when a frame
+//! exceeds 1 MiB, and would get the same frame after reconnecting. Large snapshots therefore omit
+//! metadata, and large diffs are split.
 
 use bytes::Bytes;
 use smol_str::SmolStr;
@@ -14,10 +15,10 @@ const ENTRIES_BYTES_MAX: usize = 512 * 1024;
 /// Maximum size of an id-only snapshot. Peers that do not fit are omitted.
 const IDS_BYTES_MAX: usize = 1_000_000;
 
-/// Minimum peer count for caching the snapshot.
+/// The snapshot is cached only in channels with at least this many peers.
 const KEPT_FROM: usize = 16;
 
-/// A peer as it is shown: `{"peerId": …, "metadata": …}`.
+/// Encodes a peer's presence entry: `{"peerId": …, "metadata": …}`.
 #[must_use]
 pub fn entry(peer: &str, metadata: Option<&Json>) -> Json {
     let mut out = b"{\"peerId\":".to_vec();
@@ -33,16 +34,18 @@ pub fn entry(peer: &str, metadata: Option<&Json>) -> Json {
 /// The peers of a channel.
 #[derive(Debug, Default)]
 pub struct Room {
+    /// The peer ids with their entries, sorted by peer id.
     peers: Vec<(SmolStr, Json)>,
-    /// Boxed, because most rooms are too small to cache one.
+    /// This is boxed because most channels are too small to cache a snapshot.
     snapshot: Option<Box<Snapshot>>,
 }
 
 /// All entries, encoded once for all new subscribers.
 #[derive(Clone, Debug)]
 struct Snapshot {
-    /// Each followed by a comma.
+    /// The concatenated entries, each followed by a comma.
     entries: Bytes,
+    /// The offset at which each entry ends, after its comma.
     ends: Vec<usize>,
 }
 
@@ -66,10 +69,10 @@ impl News {
         self.joined
             .iter()
             .chain(&self.left)
-            .any(|(known, _)| known == peer)
+            .any(|(peer_id, _)| peer_id == peer)
     }
 
-    /// The `presence` frames for peer `to`, omitting its own entry.
+    /// Returns the `presence` frames for the peer `to`, omitting that peer's own entry.
     #[must_use]
     pub fn frames(&self, channel: &str, to: &str) -> Vec<Vec<u8>> {
         let sides = [(&self.joined, true), (&self.left, false)];
@@ -78,6 +81,7 @@ impl News {
             others.map(move |(_, entry)| (entry, has_joined))
         });
         let mut frames: Vec<(Vec<&Json>, Vec<&Json>)> = Vec::new();
+        // Starting at the maximum makes the first entry open a new frame.
         let mut bytes = usize::MAX;
 
         for (entry, has_joined) in all {
@@ -113,8 +117,8 @@ fn head(channel: &str) -> Vec<u8> {
 fn frame(channel: &str, joined: &[&Json], left: &[&Json]) -> Vec<u8> {
     let mut out = head(channel);
     let write = |out: &mut Vec<u8>, entries: &[&Json]| {
-        for (at, entry) in entries.iter().enumerate() {
-            if at > 0 {
+        for (index, entry) in entries.iter().enumerate() {
+            if index > 0 {
                 out.push(b',');
             }
             out.extend_from_slice(entry.as_bytes());
@@ -130,56 +134,63 @@ fn frame(channel: &str, joined: &[&Json], left: &[&Json]) -> Vec<u8> {
 impl Room {
     /// Applies changes, at most one per peer (`None` removes it), and returns the diff.
     pub fn change(&mut self, changes: Vec<(SmolStr, Option<Json>)>) -> News {
-        let mut news = News::default();
-        let mut come = Vec::new();
-        let mut gone = 0;
+        let mut diff = News::default();
+        let mut new_peers = Vec::new();
+        let mut removed_count = 0;
         for (peer, entry) in changes {
-            let place = self.peers.binary_search_by(|(known, _)| known.cmp(&peer));
-            match (place, entry) {
+            let position = self
+                .peers
+                .binary_search_by(|(peer_id, _)| peer_id.cmp(&peer));
+            match (position, entry) {
                 // The peer's metadata may have changed on reconnect.
-                (Ok(at), Some(entry)) if self.peers[at].1 != entry => {
-                    news.joined.push((peer, entry.clone()));
-                    self.peers[at].1 = entry;
+                (Ok(index), Some(entry)) if self.peers[index].1 != entry => {
+                    diff.joined.push((peer, entry.clone()));
+                    self.peers[index].1 = entry;
                 }
                 (Ok(_), Some(_)) | (Err(_), None) => {}
                 (Err(_), Some(entry)) => {
-                    news.joined.push((peer.clone(), entry.clone()));
-                    come.push((peer, entry));
+                    diff.joined.push((peer.clone(), entry.clone()));
+                    new_peers.push((peer, entry));
                 }
-                (Ok(at), None) => {
-                    // Leave a tombstone until the loop ends; no real entry is `null`.
-                    news.left
-                        .push((peer, std::mem::replace(&mut self.peers[at].1, Json::null())));
-                    gone += 1;
+                (Ok(index), None) => {
+                    // `null` marks the entry for removal after the loop. No real entry is `null`.
+                    diff.left.push((
+                        peer,
+                        std::mem::replace(&mut self.peers[index].1, Json::null()),
+                    ));
+                    removed_count += 1;
                 }
             }
         }
 
-        if gone > 0 {
+        if removed_count > 0 {
             self.peers.retain(|(_, entry)| *entry != Json::null());
         }
 
-        if !come.is_empty() {
-            self.peers
-                .reserve_exact(if self.peers.is_empty() { come.len() } else { 0 });
-            self.peers.extend(come);
+        if !new_peers.is_empty() {
+            self.peers.reserve_exact(if self.peers.is_empty() {
+                new_peers.len()
+            } else {
+                0
+            });
+            self.peers.extend(new_peers);
             self.peers.sort_by(|(a, _), (b, _)| a.cmp(b));
         }
 
-        if !news.is_empty() {
+        if !diff.is_empty() {
             self.snapshot = None;
         }
-        news
+        diff
     }
 
     /// The entry of a peer, if it is there.
     #[must_use]
     pub fn get(&self, peer: &str) -> Option<&Json> {
-        let place = self
+        let position = self
             .peers
-            .binary_search_by(|(known, _)| known.as_str().cmp(peer))
+            .binary_search_by(|(peer_id, _)| peer_id.as_str().cmp(peer))
             .ok()?;
-        Some(&self.peers[place].1)
+        Some(&self.peers[position].1)
     }
 
     #[must_use]
@@ -192,20 +203,25 @@ impl Room {
         self.peers.is_empty()
     }
 
-    /// The `presence` frame for a joining peer, listing all others. Most of the returned slices are
-    /// shared.
-    pub fn snapshot(&mut self, channel: &str, own: &str) -> Vec<Bytes> {
-        let place = self
+    /// Returns the `presence` frame for a joining peer, which lists all other peers. The frame is
+    /// returned in slices, most of which are shared between subscribers.
+    pub fn snapshot(&mut self, channel: &str, own_peer_id: &str) -> Vec<Bytes> {
+        let position = self
             .peers
-            .binary_search_by(|(known, _)| known.as_str().cmp(own));
+            .binary_search_by(|(peer_id, _)| peer_id.as_str().cmp(own_peer_id));
         let Snapshot { entries, ends } = &**self
             .snapshot
             .get_or_insert_with(|| Box::new(Snapshot::of(&self.peers)));
-        let own = match place {
-            Ok(at) if at < ends.len() => (if at == 0 { 0 } else { ends[at - 1] })..ends[at],
+        let own_range = match position {
+            Ok(index) if index < ends.len() => {
+                (if index == 0 { 0 } else { ends[index - 1] })..ends[index]
+            }
             _ => 0..0,
         };
-        let mut parts = vec![entries.slice(..own.start), entries.slice(own.end..)];
+        let mut parts = vec![
+            entries.slice(..own_range.start),
+            entries.slice(own_range.end..),
+        ];
 
         // Drop the trailing comma.
         if let Some(last) = parts.iter_mut().rev().find(|part| !part.is_empty()) {
@@ -228,13 +244,13 @@ impl Snapshot {
             .iter()
             .map(|(_, entry)| entry.as_bytes().len() + 1)
             .sum();
-        let is_whole = bytes <= ENTRIES_BYTES_MAX;
+        let includes_metadata = bytes <= ENTRIES_BYTES_MAX;
         let mut entries = Vec::with_capacity(bytes.min(IDS_BYTES_MAX));
         let mut ends = Vec::with_capacity(peers.len());
 
-        for (peer, shown) in peers {
-            if is_whole {
-                entries.extend_from_slice(shown.as_bytes());
+        for (peer, full_entry) in peers {
+            if includes_metadata {
+                entries.extend_from_slice(full_entry.as_bytes());
             } else {
                 entries.extend_from_slice(entry(peer, None).as_bytes());
             }

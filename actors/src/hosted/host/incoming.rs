@@ -1,4 +1,5 @@
-//! Passes a host's frames on to instances, tunnels and called agents.
+//! Passes the frames from a host (a process that runs hosted agents) on to instances, tunnels and
+//! called agents.
 
 use std::sync::Arc;
 
@@ -8,20 +9,20 @@ use muster_protocol::hosted::relay::HostNews;
 use muster_protocol::hosted::storage::Problem;
 
 use super::{Host, State};
-use crate::hosted::host_connection::Line;
+use crate::hosted::host_socket::HostSocket;
 use crate::runtime::span;
 
 impl Host {
-    /// Handles a frame from the host. Frames on a replaced connection are not counted, so the host
-    /// resends them.
+    /// Handles a frame from the host. A frame from a socket that has been replaced is ignored and
+    /// not counted, so the host resends it on the new socket.
     pub fn handle_frame(
         self: &Arc<Self>,
-        line: &Line,
+        socket: &HostSocket,
         frame: FromHost,
         text: &str,
     ) -> Result<(), &'static str> {
         let mut state = self.state.lock();
-        if !state.is_on(line) {
+        if !state.is_on(socket) {
             return Ok(());
         }
 
@@ -31,19 +32,19 @@ impl Host {
 
         match frame {
             FromHost::Hello(_) => return Err("a host must send the `hello` frame only once"),
-            FromHost::Ack(got) if state.link.acknowledged(got) => {}
+            FromHost::Ack(frames_received) if state.link.acknowledged(frames_received) => {}
             FromHost::Ack(_) => {
                 return Err("the host acknowledged more frames than the server sent");
             }
-            FromHost::Of(number, frame) => self.forward(&mut state, line, number, frame, text),
-            FromHost::Ask(question, asked) => self.answer(&mut state, question, asked),
-            FromHost::Tunnel(number, frame) => {
+            FromHost::Of(id, frame) => self.forward(&mut state, socket, id, frame, text),
+            FromHost::Ask(request_id, request) => self.answer(&mut state, request_id, request),
+            FromHost::Tunnel(id, frame) => {
                 drop(state);
                 let tunnels = self.tunnels.as_ref().ok_or(
                     "code on this host cannot open connections to other agents, because some nodes run an \
                      older release. Upgrade every node",
                 )?;
-                return tunnels.handle_frame(number, frame, &self.classes);
+                return tunnels.handle_frame(id, frame, &self.classes);
             }
             FromHost::Drain => {
                 drop(state);
@@ -56,80 +57,85 @@ impl Host {
         Ok(())
     }
 
+    /// Forwards a frame to the node that owns the run's instance.
     fn forward(
         self: &Arc<Self>,
         state: &mut State,
-        line: &Line,
-        number: u64,
+        socket: &HostSocket,
+        run_id: u64,
         frame: InstanceFrame,
         text: &str,
     ) {
-        let Some(start) = state.starts.get_mut(&number) else {
+        let Some(run) = state.starts.get_mut(&run_id) else {
             return;
         };
 
-        let streams_max = self.hosts.relay.context.limits.hosted_connections_max;
+        // An event stops counting against the host's limit when its response begins. Event 0 is the
+        // instance's start, which was never counted.
+        let streams_max = self.services.relay.context.limits.hosted_connections_max;
         let frees_slot = match frame {
             InstanceFrame::Part { event, .. } => {
-                start.streaming.len() < streams_max && start.streaming.insert(event)
+                run.streaming.len() < streams_max && run.streaming.insert(event)
             }
             InstanceFrame::Done {
                 event: event @ 1.., ..
-            } => !start.streaming.remove(&event),
+            } => !run.streaming.remove(&event),
             _ => false,
         };
 
-        if frees_slot && start.events > 0 {
-            start.events -= 1;
+        if frees_slot && run.events > 0 {
+            run.events -= 1;
             state.events -= 1;
         }
 
-        start.pending_bytes += text.len();
+        run.pending_bytes += text.len();
         state.pending_bytes += text.len();
-        if start.owner == *self.hosts.relay.context.cluster.me() {
+        if run.owner == *self.services.relay.context.cluster.me() {
             return self
-                .hosts
+                .services
                 .instances
-                .notify(&start.key, Input::InstanceFrame(number, frame, text.len()));
+                .notify(&run.key, Input::InstanceFrame(run_id, frame, text.len()));
         }
 
-        let owner = start.owner.clone();
-        if !self.notify_owner(state, number, HostNews::Said(text.to_owned())) {
-            // The frame may just have been too large for the link, but nothing after a gap may be
-            // applied.
-            self.notify_owner(state, number, HostNews::Lost);
-        } else if self.hosts.relay.is_congested(&owner) {
+        let owner = run.owner.clone();
+        if !self.notify_owner(state, run_id, HostNews::Said(text.to_owned())) {
+            // The frame may only have been too large for the link. The run must end anyway, because
+            // later frames must not be applied without it.
+            self.notify_owner(state, run_id, HostNews::Lost);
+        } else if self.services.relay.is_congested(&owner) {
             state.is_congested = true;
             let host = self.clone();
-            let cleared = move || host.state.lock().is_congested = false;
-            self.hosts.relay.wake_when_clear(owner, &line.sink, cleared);
+            let on_clear = move || host.state.lock().is_congested = false;
+            self.services
+                .relay
+                .wake_when_clear(owner, &socket.sink, on_clear);
         }
     }
 
     /// Handles a request from code outside any instance.
-    fn answer(self: &Arc<Self>, state: &mut State, question: u64, asked: HostRequest) {
-        let most = self.hosts.relay.context.limits.hosted_calls_max;
-        let problem = match asked {
-            HostRequest::Agent(call) if state.calls < most => {
+    fn answer(self: &Arc<Self>, state: &mut State, request_id: u64, request: HostRequest) {
+        let calls_max = self.services.relay.context.limits.hosted_calls_max;
+        let problem = match request {
+            HostRequest::Agent(call) if state.calls < calls_max => {
                 state.calls += 1;
-                let place = state.call_order.next_place();
+                let ticket = state.call_order.next_ticket();
                 let host = self.clone();
                 span::spawn(async move {
-                    let answer = host
-                        .hosts
+                    let result = host
+                        .services
                         .calls
-                        .call(&host.identity.owners(), *call, place)
+                        .call(&host.identity.owners(), *call, ticket)
                         .await;
                     let mut state = host.state.lock();
                     state.calls -= 1;
-                    state.link.send(ToHost::answer(question, &answer).text());
+                    state.link.send(ToHost::answer(request_id, &result).text());
                     host.advance(state);
                 });
                 return;
             }
             HostRequest::Agent(_) => Problem {
                 why: format!(
-                    "a host can make at most {most} concurrent calls to agents. Retry when a call has finished"
+                    "a host can make at most {calls_max} concurrent calls to agents. Retry when a call has finished"
                 ),
                 retry: true,
             },
@@ -138,10 +144,10 @@ impl Host {
                     .to_owned()
                     .into()
             }
-            HostRequest::Wrongly(why) => why.into(),
+            HostRequest::Wrongly(reason) => reason.into(),
         };
         state
             .link
-            .send(ToHost::answer(question, &Err(problem)).text());
+            .send(ToHost::answer(request_id, &Err(problem)).text());
     }
 }

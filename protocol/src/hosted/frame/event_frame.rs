@@ -1,4 +1,5 @@
-//! Encodes an instance's events as frames for its host.
+//! Encodes the events of a hosted agent as frames for the host, the process that runs the agent's
+//! code.
 
 use serde::Serialize;
 
@@ -7,7 +8,7 @@ use crate::hosted::edge::Profile;
 use crate::hosted::event::{Body, Caller, Event, Headers};
 use crate::hosted::timer::Timer;
 
-/// The wire form of an event.
+/// The wire format of an event. Each type of event uses only some of the fields.
 #[derive(Default, Serialize)]
 struct EventFrame<'a> {
     t: &'static str,
@@ -65,15 +66,22 @@ struct EventFrame<'a> {
     again: bool,
 }
 
-/// Encodes event number `n` of start number `i`.
+/// Encodes an event for one run of an instance. `client` has the id and profile of the client that
+/// sent the event, if any.
 #[must_use]
-pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, again: bool) -> Json {
-    let c = client.map(|(client, _)| client);
+pub fn event(
+    run_id: u64,
+    event_id: u64,
+    client: Option<(u64, &Profile)>,
+    event: &Event,
+    is_redelivery: bool,
+) -> Json {
+    let client_id = client.map(|(client, _)| client);
     let mut frame = EventFrame {
-        i,
-        n,
-        c,
-        again,
+        i: run_id,
+        n: event_id,
+        c: client_id,
+        again: is_redelivery,
         ..EventFrame::default()
     };
 
@@ -121,9 +129,14 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
             frame.attempt = Some(firing.attempt);
             frame.last = firing.attempt >= firing.timer.attempts;
         }
-        Event::Task(task) => (frame.t, frame.task) = ("task", Some(task)),
+        Event::Task(task) => {
+            frame.t = "task";
+            frame.task = Some(task);
+        }
         Event::Notice(event, payload) => {
-            (frame.t, frame.event, frame.payload) = ("notice", Some(event.as_str()), Some(payload))
+            frame.t = "notice";
+            frame.event = Some(event.as_str());
+            frame.payload = Some(payload);
         }
         Event::Wake | Event::Deleted => frame.t = "wake",
         Event::Closed(closed) => {
@@ -131,7 +144,9 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
             frame.code = Some(closed.code);
             frame.reason = Some(&closed.reason);
             frame.clean = Some(closed.clean);
-            frame.error = frame.reason.filter(|_| closed.is_error);
+            if closed.is_error {
+                frame.error = frame.reason;
+            }
         }
         Event::Request(request) => {
             frame.t = "request";

@@ -1,4 +1,4 @@
-//! Requests from an agent's code to the server or to other agents.
+//! Parses the requests that a hosted agent's code makes to the server or to other agents.
 
 use serde::Deserialize;
 use smol_str::SmolStr;
@@ -19,9 +19,10 @@ pub enum HostRequest {
     Agent(Box<Call>),
     /// An operation on the instance's storage.
     Store(Command),
-    /// Answered once all earlier changes are stored.
+    /// Asks for a response once all earlier changes are stored.
     Sync,
-    /// An invalid request, with the reason. The agent's code is at fault, so the link stays open.
+    /// An invalid request, with the reason. The agent's code is at fault, so the connection to its
+    /// host stays open.
     Wrongly(String),
 }
 
@@ -29,10 +30,11 @@ pub enum HostRequest {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Call {
     pub key: Key,
-    /// The event to deliver to it.
+    /// The event to deliver to that agent.
     pub inquiry: Inquiry,
 }
 
+/// All fields that any type of request can have.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Flat {
@@ -57,53 +59,58 @@ pub(super) fn read(text: &str, sizes: Sizes) -> HostRequest {
 }
 
 fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
-    let flat: Flat = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let fields: Flat = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let Flat {
         method,
         url,
         headers,
         props,
         ..
-    } = flat;
+    } = fields;
 
-    let level = flat.level.max(1);
-    if flat.id.as_ref().is_some_and(|id| id.contains('\0')) {
+    let call_depth = fields.level.max(1);
+    if fields.id.as_ref().is_some_and(|id| id.contains('\0')) {
         return Err("a timer's name must not contain U+0000".into());
     }
 
-    let event = match flat.what.as_str() {
+    let event = match fields.what.as_str() {
         "wake" => Event::Wake,
         "call" => {
-            let args = flat
+            let args = fields
                 .args
                 .filter(|args| args.as_bytes().starts_with(b"["))
                 .ok_or("`args` must be a list")?;
             Event::AgentCall {
                 from: SmolStr::default(),
-                level,
+                level: call_depth,
                 method,
                 args,
-                clone: flat.clone,
+                clone: fields.clone,
             }
         }
         "request" => {
-            let body = body(flat.text, flat.b64)?.unwrap_or_default();
+            let body = body(fields.text, fields.b64)?.unwrap_or_default();
             Event::Request(Box::new(Request {
                 method,
                 url,
                 headers,
                 body,
                 caller: None,
-                level: Some(level),
+                level: Some(call_depth),
             }))
         }
         "schedule" => {
-            let wish = serde_json::from_str(text).map_err(|error| error.to_string())?;
-            return Ok(HostRequest::Store(Command::Schedule(wish)));
+            let timer_request = serde_json::from_str(text).map_err(|error| error.to_string())?;
+            return Ok(HostRequest::Store(Command::Schedule(timer_request)));
         }
-        "schedules" => return Ok(HostRequest::Store(Command::Schedules(flat.id, flat.skip))),
+        "schedules" => {
+            return Ok(HostRequest::Store(Command::Schedules(
+                fields.id,
+                fields.skip,
+            )));
+        }
         "cancel" => {
-            return Ok(HostRequest::Store(Command::Cancel(flat.id.ok_or(
+            return Ok(HostRequest::Store(Command::Cancel(fields.id.ok_or(
                 "the field `id` is missing from the frame that the host sent",
             )?)));
         }
@@ -116,26 +123,26 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         }
     };
 
-    if level > LEVELS_MAX {
+    if call_depth > LEVELS_MAX {
         return Err(format!(
             "calls between agents can be nested at most {LEVELS_MAX} levels deep"
         ));
     }
 
-    let most = sizes.body_bytes_max();
-    if event.weight() > most
+    let bytes_max = sizes.body_bytes_max();
+    if event.weight() > bytes_max
         || props
             .as_ref()
             .is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX)
     {
         return Err(format!(
-            "the call to another agent is too large. The limit is {most} bytes for the data, and 1 MiB for \
+            "the call to another agent is too large. The limit is {bytes_max} bytes for the data, and 1 MiB for \
              the `props` option"
         ));
     }
 
-    let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;
-    let name = names::instance(&flat.name).ok_or(names::INSTANCE_RULE)?;
+    let class = names::class(&fields.class).ok_or(names::CLASS_RULE)?;
+    let name = names::instance(&fields.name).ok_or(names::INSTANCE_RULE)?;
     Ok(HostRequest::Agent(Box::new(Call {
         key: Key { class, name },
         inquiry: Inquiry {

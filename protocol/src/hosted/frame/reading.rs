@@ -1,4 +1,5 @@
-//! Parses and validates a host's frames.
+//! Parses and validates the frames from a host, which is a process that runs the code of hosted
+//! agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use crate::hosted::storage::Pages;
 use crate::hosted::{CONNECTION_STATE_BYTES_MAX, PAGE_BYTES, TAG_CHARS_MAX, TAGS_MAX, names};
 use crate::wire::websocket::close_code::may_be_received;
 
+/// All fields that any type of frame can have.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Flat<'a> {
@@ -55,8 +57,8 @@ struct Flat<'a> {
     more: bool,
 }
 
-/// These fields are not part of `Flat`: an `ask` has the same ones, and a wrong field there must
-/// not end the link.
+/// The fields of a `tunnel_open` frame. They are parsed separately because an `ask` frame has
+/// fields with the same names, and an invalid field in a request must not close the connection.
 #[derive(Deserialize)]
 struct Opening {
     class: SmolStr,
@@ -70,24 +72,24 @@ const SLOTS_MAX: usize = 10_000;
 const CLASSES_MAX: usize = 100;
 const REASON_BYTES_MAX: usize = 1_024;
 
-/// A message or body, which is text or Base64.
+/// Decodes a message or a body from either its text field or its Base64 field.
 pub(super) fn body(
     text: Option<SmolStr>,
-    coded: Option<String>,
+    base64: Option<String>,
 ) -> Result<Option<Body>, &'static str> {
-    match (text, coded) {
+    match (text, base64) {
         (Some(text), _) => Ok(Some(Body::Text(text))),
-        (None, Some(coded)) => BASE64
-            .decode(coded)
+        (None, Some(base64)) => BASE64
+            .decode(base64)
             .map(|data| Some(Body::Binary(data)))
             .map_err(|_| "the field `b64` is not valid Base64"),
         (None, None) => Ok(None),
     }
 }
 
-fn within(what: &str, bytes: usize, most: usize) -> Result<(), String> {
-    if bytes > most {
-        Err(format!("{what} must be at most {most} bytes"))
+fn within(what: &str, bytes: usize, max: usize) -> Result<(), String> {
+    if bytes > max {
+        Err(format!("{what} must be at most {max} bytes"))
     } else {
         Ok(())
     }
@@ -125,13 +127,12 @@ impl Flat<'_> {
             }
         }
 
-        if self
+        let marketplace_classes = self
             .classes
             .iter()
             .filter(|class| class.marketplace.is_some())
-            .count()
-            > 1
-        {
+            .count();
+        if marketplace_classes > 1 {
             return Err(
                 "only one class on a host can receive tasks. Remove the `marketplace` option from the other \
              classes"
@@ -213,19 +214,19 @@ impl Flat<'_> {
         ))
     }
 
-    fn pages(&self, most: usize) -> Result<Pages, String> {
+    fn pages(&self, max: usize) -> Result<Pages, String> {
         let size = self
             .size
             .ok_or("the field `size` is missing from the frame that the host sent")?;
-        if size as usize > most {
+        if size as usize > max {
             return Err(format!(
-                "a hosted agent's SQLite database can have at most {most} pages of 4096 bytes"
+                "a hosted agent's SQLite database can have at most {max} pages of 4096 bytes"
             ));
         }
 
-        let page = |(number, coded): (&u32, &String)| {
+        let page = |(number, base64): (&u32, &String)| {
             let page = BASE64
-                .decode(coded)
+                .decode(base64)
                 .ok()
                 .filter(|page| page.len() == PAGE_BYTES && *number < size);
             Ok((
@@ -244,115 +245,120 @@ impl Flat<'_> {
     }
 }
 
-/// Parses a frame, or says why it is invalid.
+/// Parses a frame.
+///
+/// # Errors
+/// Fails with a message for the host's developer if the frame is invalid.
 pub fn read(text: &str, sizes: Sizes) -> Result<FromHost, String> {
     // JavaScript emits lone surrogates, which Rust strings cannot hold.
     read_exactly(text, sizes).or_else(|_| read_exactly(&without_lone_surrogates(text), sizes))
 }
 
 fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
-    let mut flat: Flat<'_> = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let spoken = match flat.t {
-        "hello" => return flat.hello().map(FromHost::Hello),
-        "ack" => return Ok(FromHost::Ack(flat.got)),
+    let mut fields: Flat<'_> = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let instance_frame = match fields.t {
+        "hello" => return fields.hello().map(FromHost::Hello),
+        "ack" => return Ok(FromHost::Ack(fields.got)),
         "drain" => return Ok(FromHost::Drain),
         "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => {
-            return flat.tunnel(text, sizes);
+            return fields.tunnel(text, sizes);
         }
         "ask" => {
-            let question = flat
+            let request_id = fields
                 .q
                 .ok_or("the field `q` (request id) is missing from the frame that the host sent")?;
-            let asked = host_request::read(&without_lone_surrogates(text), sizes);
-            if flat.i.is_none() {
-                return Ok(FromHost::Ask(question, asked));
+            let request = host_request::read(&without_lone_surrogates(text), sizes);
+            if fields.i.is_none() {
+                return Ok(FromHost::Ask(request_id, request));
             }
-            InstanceFrame::Ask(question, asked)
+            InstanceFrame::Ask(request_id, request)
         }
-        _ => spoken(&mut flat, sizes)?,
+        _ => spoken(&mut fields, sizes)?,
     };
 
     Ok(FromHost::Of(
-        flat.i
+        fields
+            .i
             .ok_or("the field `i` (run id) is missing from the frame that the host sent")?,
-        spoken,
+        instance_frame,
     ))
 }
 
-fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
-    Ok(match flat.t {
+fn spoken(fields: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
+    Ok(match fields.t {
         "connection" => InstanceFrame::Connection(
-            flat.c.ok_or(
+            fields.c.ok_or(
                 "the field `c` (connection id) is missing from the frame that the host sent",
             )?,
-            flat.decision()?,
+            fields.decision()?,
         ),
         "pages" => InstanceFrame::Pages {
-            pages: flat.pages(sizes.pages_max())?,
-            more: flat.more,
+            pages: fields.pages(sizes.pages_max())?,
+            more: fields.more,
         },
         "send" => {
-            let to = flat
+            let to = fields
                 .to
                 .ok_or("the field `to` is missing from the frame that the host sent")?
                 .get();
             let to = match to.parse() {
                 Ok(client) => To::One(client),
                 Err(_) if to == "\"*\"" => To::All {
-                    except: std::mem::take(&mut flat.except),
+                    except: std::mem::take(&mut fields.except),
                 },
                 Err(_) => return Err("the field `to` must be a connection number or \"*\"".into()),
             };
 
             InstanceFrame::Send {
                 to,
-                body: flat.message(sizes)?,
+                body: fields.message(sizes)?,
             }
         }
         "state" => {
-            let value = flat
+            let value = fields
                 .value
                 .ok_or("the field `value` is missing from the frame that the host sent")?;
             within("a state", value.get().len(), sizes.message_bytes_max)?;
             InstanceFrame::State {
                 value: Json::from_raw(value),
-                from: flat.from,
+                from: fields.from,
             }
         }
         "close" => InstanceFrame::Close {
-            client: flat.c.ok_or(
+            client: fields.c.ok_or(
                 "the field `c` (connection id) is missing from the frame that the host sent",
             )?,
             // Agents often forward another socket's close code, which may be a reserved one.
-            code: flat
+            code: fields
                 .code
                 .filter(|code| may_be_received(*code))
                 .unwrap_or(1000),
-            reason: std::mem::take(&mut flat.reason),
+            reason: std::mem::take(&mut fields.reason),
         },
         "part" => {
-            // Verbatim: a chunk may end in a high surrogate that pairs with the next chunk.
-            let value = flat
+            // The value is kept exactly as it was sent, because a chunk may end with a high
+            // surrogate that pairs with the start of the next chunk.
+            let value = fields
                 .value
                 .take()
                 .map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
             InstanceFrame::Part {
-                event: flat.n.ok_or(
+                event: fields.n.ok_or(
                     "the field `n` (event number) is missing from the frame that the host sent",
                 )?,
                 given: EventOutput {
                     value,
-                    ..flat.given()?
+                    ..fields.given()?
                 },
             }
         }
         "done" => InstanceFrame::Done {
-            event: flat.n.ok_or(
+            event: fields.n.ok_or(
                 "the field `n` (event number) is missing from the frame that the host sent",
             )?,
-            result: match flat.error.take() {
+            result: match fields.error.take() {
                 Some(error) => Err(error),
-                None => Ok(flat.given()?),
+                None => Ok(fields.given()?),
             },
         },
         "idle" => InstanceFrame::Idle,

@@ -1,5 +1,5 @@
-//! The connection lists and database pages that follow a `start`, split into frames that fit any
-//! link.
+//! Encodes the connection lists and database pages that are sent when a hosted agent's instance
+//! starts. They are split into frames that are small enough for any connection.
 
 use std::collections::BTreeMap;
 
@@ -31,46 +31,34 @@ struct ConnectionEntry<'a> {
     caller: Option<&'a Caller>,
 }
 
-/// The frames that list these clients for a start.
+/// Returns the frames that list these clients.
 #[must_use]
-pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profile)>) -> Vec<Json> {
+pub fn connections<'a>(
+    run_id: u64,
+    clients: impl IntoIterator<Item = (u64, &'a Profile)>,
+) -> Vec<Json> {
     let mut frames = Vec::new();
     let mut list = Vec::new();
     let mut bytes = 0;
     let mut clients = clients.into_iter().peekable();
-    while let Some((
-        c,
-        Profile {
-            id,
-            url,
-            tags,
-            state,
-            readonly,
-            protocol,
-            caller,
-            ..
-        },
-    )) = clients.next()
-    {
-        let state = state.as_ref();
-        let caller = caller.as_deref();
-        let known = Json::of(&ConnectionEntry {
-            c,
-            id,
-            url,
-            tags,
-            state,
-            readonly: *readonly,
-            protocol: *protocol,
-            caller,
+    while let Some((client_id, profile)) = clients.next() {
+        let entry = Json::of(&ConnectionEntry {
+            c: client_id,
+            id: &profile.id,
+            url: &profile.url,
+            tags: &profile.tags,
+            state: profile.state.as_ref(),
+            readonly: profile.readonly,
+            protocol: profile.protocol,
+            caller: profile.caller.as_deref(),
         });
 
-        bytes += known.as_bytes().len();
-        list.push(known);
+        bytes += entry.as_bytes().len();
+        list.push(entry);
         if bytes >= LIST_BYTES || clients.peek().is_none() {
             frames.push(
                 ToHost::Connections {
-                    i,
+                    i: run_id,
                     list: std::mem::take(&mut list),
                 }
                 .text(),
@@ -82,17 +70,17 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
     frames
 }
 
-/// The frames that carry a starting instance's database.
+/// Returns the frames that carry an instance's database.
 #[must_use]
-pub fn pages(i: u64, pages: &Pages) -> Vec<Json> {
+pub fn pages(run_id: u64, pages: &Pages) -> Vec<Json> {
     let all: Vec<_> = pages.put.iter().collect();
-    let frame = |some: &[(&u32, &Vec<u8>)]| {
-        let put: BTreeMap<_, _> = some
+    let frame = |chunk: &[(&u32, &Vec<u8>)]| {
+        let put: BTreeMap<_, _> = chunk
             .iter()
             .map(|(number, page)| (**number, BASE64.encode(page)))
             .collect();
         ToHost::Pages {
-            i,
+            i: run_id,
             size: pages.size,
             put,
         }

@@ -1,264 +1,440 @@
-//! An instance's clients: joins, leaves and state synchronisation.
+//! The clients that are connected to an instance. This module sends them messages, and makes sure
+//! that each of them ends up with the instance's current state.
+//!
+//! A client's socket is on its *edge* node, which may differ from the node that runs this code.
 
-use super::queue::Source;
-use super::{Effect, Instance, Phase, Reread};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::effects::InstanceEffects;
+use crate::base::idempotency::{self, Hash};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 use crate::hosted::client;
 use crate::hosted::edge::Profile;
-use crate::hosted::event::{Body, Closed, Event};
-use crate::hosted::frame::{self, ToHost};
-use crate::hosted::relay::{HostOrder, Numbered, Relayed, ToEdge};
+use crate::hosted::event::Body;
+use crate::hosted::frame::{Access, Class};
+use crate::hosted::relay::{Relayed, ToEdge};
+use crate::wire::websocket::CloseCode;
 
-/// A state sent this shortly before a client's own write arrived, or later, may have crossed it and
-/// is resent.
-const CROSSING_MS: u64 = 5_000;
-/// How long the client must have stopped writing before that resend.
-const QUIET_MS: u64 = 500;
-/// How long clients of a lost node are kept. If only a link is cut, the instance moves meanwhile to
-/// a node that both reach.
-const ABSENT_MS: u64 = 3_000;
+/// A client's write and a state update for that client can pass each other on the network. The
+/// client then ends up with the older state. This is assumed to be possible if the update was sent
+/// less than this long before the write arrived, or after it. The state is then sent again.
+const CROSSING_WINDOW_MS: u64 = 5_000;
+/// How long a client must have stopped writing before the state is sent again.
+const RESEND_DELAY_MS: u64 = 500;
+/// How long the clients of a lost node are kept. If only one link is cut, the instance moves during
+/// this time to a node that the clients' node can reach.
+const LOST_NODE_GRACE_MS: u64 = 3_000;
 
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct InstanceClient {
+    /// The node that holds the client's socket.
     pub node: NodeKey,
     pub profile: Profile,
-    /// Whether the client's `connect` event was dispatched to a host.
+    /// Whether the client's `connect` event has been sent to a host.
     pub is_announced: bool,
-    /// Whether the server closed the client, whose messages are then discarded.
+    /// Whether the server has closed the client. Its remaining messages are then discarded.
     pub is_closed: bool,
     pub has_left: bool,
-    told_at_ms: Option<u64>,
+    state_sent_at_ms: Option<u64>,
     wrote_at_ms: u64,
 }
 
-impl Instance {
-    pub(super) fn join(&mut self, node: NodeKey, number: u64, profile: Profile) {
-        if self.clients.contains_key(&number) {
-            // The client's node lost its link to this one, so the client missed some output.
-            return self.close(number, 1012, client::MESSAGE_LOST);
-        }
+#[derive(Clone, Copy, Debug)]
+struct ClientDeadline {
+    at_ms: u64,
+    client_id: u64,
+}
 
-        let is_back = profile.is_greeted || profile.is_inside;
-        if is_back {
-            // The previous owner may have stored a state without broadcasting it.
-            self.stale.insert(number);
-            self.doubt = Reread::Raised;
-        }
+#[derive(Debug, Default)]
+pub(super) struct InstanceClients {
+    /// The clients are boxed, because a B-tree node has space for eleven values and most instances
+    /// have one client.
+    by_id: BTreeMap<u64, Box<InstanceClient>>,
+    /// The clients whose sockets are not being read, because the event queue is full.
+    paused: BTreeSet<u64>,
+    /// The clients that need to be sent the current state.
+    stale: BTreeSet<u64>,
+    /// When to resend the state to clients whose write may have crossed an update.
+    state_resends: VecDeque<ClientDeadline>,
+    /// When the clients of lost nodes count as disconnected.
+    unreachable: VecDeque<ClientDeadline>,
+    /// The hash of the state that the clients had when the instance last stopped.
+    state_hash: Option<Hash>,
+}
 
-        if profile.is_inside && self.run.phase != Phase::Claiming {
-            let frames = frame::connections(self.start(), [(number, &profile)]);
-            frames
-                .into_iter()
-                .for_each(|frame| self.order(HostOrder::Tell(frame)));
-        }
+/// The part of [`InstanceClients`] that a sleeping instance needs.
+#[derive(Debug, Default)]
+pub(super) struct CompactClients {
+    clients: Box<[(u64, Box<InstanceClient>)]>,
+    state_hash: Option<Hash>,
+}
 
-        let client = Client {
-            node,
-            profile,
-            is_announced: is_back,
-            is_closed: false,
-            has_left: false,
-            told_at_ms: None,
-            wrote_at_ms: 0,
-        };
-        self.clients.insert(number, Box::new(client));
-
-        let most = self.limits.hosted_connections_max;
-        if !is_back && self.clients.len() > most {
-            self.dismiss(
-                number,
-                1013,
-                &format!("an agent can have at most {most} connections"),
-            );
+impl CompactClients {
+    pub fn expand(self) -> InstanceClients {
+        InstanceClients {
+            by_id: self.clients.into_iter().collect(),
+            state_hash: self.state_hash,
+            ..InstanceClients::default()
         }
     }
+}
 
-    /// Handles a client's disconnect.
-    pub(super) fn leave(&mut self, number: u64, closed: Numbered) {
-        let is_stuck = self.is_seeking || self.now_ms < self.retry_at_ms || self.is_full();
-        let Some(client) = self
-            .clients
-            .get_mut(&number)
-            .filter(|client| !client.has_left)
-        else {
-            return;
-        };
+fn hash_state(state: Option<&Json>) -> Option<Hash> {
+    state.map(|state| idempotency::hash(&[state.as_bytes()]))
+}
 
-        client.has_left = true;
-        // Messages sent just before leaving are still delivered, unless they would have to wait.
-        if !client.is_announced && is_stuck {
-            self.queue
-                .extract(|waiting| waiting.source.is_client(number));
-            return self.forget(number);
-        }
-
-        let calls = self.run.sent.iter();
-        let calls = calls.filter(|(_, sent)| {
-            sent.source.is_client(number) && matches!(sent.event, Event::Call { .. })
-        });
-
-        for n in calls.map(|(n, _)| *n).collect::<Vec<_>>() {
-            self.tell(&ToHost::Cancel { i: self.start(), n });
-        }
-
-        self.enqueue(
-            Source::Client(number, closed.seq),
-            closed.event,
-            None,
-            closed.again,
-        );
+impl InstanceClients {
+    pub fn len(&self) -> usize {
+        self.by_id.len()
     }
 
-    pub(super) fn close(&mut self, number: u64, code: u16, reason: &str) {
-        if let Some(client) = self.clients.get_mut(&number) {
-            client.is_closed = true;
-        }
-        self.tell_edge(number, ToEdge::Close(code, reason.into()));
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
     }
 
-    /// Closes a client's socket without notifying the agent's code.
-    pub(super) fn dismiss(&mut self, number: u64, code: u16, reason: &str) {
-        self.close(number, code, reason);
-        self.forget(number);
+    pub fn contains(&self, client_id: u64) -> bool {
+        self.by_id.contains_key(&client_id)
     }
 
-    pub(super) fn dismiss_all(&mut self, code: u16, reason: &str) {
-        while let Some(number) = self.clients.keys().next().copied() {
-            self.dismiss(number, code, reason);
-        }
+    pub fn get(&self, client_id: u64) -> Option<&InstanceClient> {
+        self.by_id.get(&client_id).map(|client| &**client)
     }
 
-    pub(super) fn forget(&mut self, number: u64) {
-        self.tell_edge(number, ToEdge::Gone);
-        self.clients.remove(&number);
-        self.paused.remove(&number);
+    pub fn get_mut(&mut self, client_id: u64) -> Option<&mut InstanceClient> {
+        self.by_id.get_mut(&client_id).map(|client| &mut **client)
     }
 
-    pub(super) fn node_lost(&mut self, node: &NodeKey) {
-        let theirs = self
-            .clients
+    /// Returns whether the client's frames are passed to the agent's code without being parsed.
+    pub fn is_raw(&self, client_id: u64) -> bool {
+        self.get(client_id).is_some_and(|client| client.profile.raw)
+    }
+
+    /// Returns the clients whose `connect` event has finished.
+    pub fn connected_profiles(&self) -> Vec<(u64, &Profile)> {
+        self.by_id
             .iter()
-            .filter(|(_, client)| client.node == *node);
-        self.absent
-            .extend(theirs.map(|(number, _)| (self.now_ms + ABSENT_MS, *number)));
-        self.give_up(|source| matches!(source, Source::Asker(asker, _) if asker == node));
-        if self
-            .placement
-            .as_ref()
-            .is_some_and(|placement| placement.node == *node)
-        {
-            self.host_lost();
-        }
+            .filter(|(_, client)| client.profile.is_inside)
+            .map(|(client_id, client)| (*client_id, &client.profile))
+            .collect()
     }
 
-    pub(super) fn run_client_deadlines(&mut self) {
-        let now_ms = self.now_ms;
-        while let Some((_, number)) = self.mixed_up.pop_front_if(|(at, _)| now_ms >= *at) {
-            if self
-                .clients
-                .get(&number)
-                .is_some_and(|client| now_ms >= client.wrote_at_ms + QUIET_MS)
-            {
-                self.stale.insert(number);
+    fn ids_where(&self, predicate: impl Fn(u64, &InstanceClient) -> bool) -> Vec<u64> {
+        let mut client_ids = Vec::new();
+        for (client_id, client) in &self.by_id {
+            if predicate(*client_id, client) {
+                client_ids.push(*client_id);
             }
         }
+        client_ids
+    }
 
-        while let Some((_, number)) = self
-            .absent
-            .pop_front_if(|(at, _)| self.is_owner && now_ms >= *at)
+    /// Adds a client. `is_returning` means that the client was connected to this instance while
+    /// another node owned it.
+    pub fn insert(&mut self, client_id: u64, node: NodeKey, profile: Profile, is_returning: bool) {
+        if is_returning {
+            // The previous owner may have stored a state without broadcasting it.
+            self.stale.insert(client_id);
+        }
+
+        let client = InstanceClient {
+            node,
+            profile,
+            is_announced: is_returning,
+            is_closed: false,
+            has_left: false,
+            state_sent_at_ms: None,
+            wrote_at_ms: 0,
+        };
+        self.by_id.insert(client_id, Box::new(client));
+    }
+
+    pub fn remove(&mut self, client_id: u64, effects: &mut InstanceEffects) {
+        self.notify_edge(client_id, ToEdge::Gone, effects);
+        self.by_id.remove(&client_id);
+        self.paused.remove(&client_id);
+    }
+
+    /// Closes a client's socket. The client stays until the agent's code has handled its close
+    /// event.
+    pub fn close(
+        &mut self,
+        client_id: u64,
+        code: u16,
+        reason: &str,
+        effects: &mut InstanceEffects,
+    ) {
+        if let Some(client) = self.get_mut(client_id) {
+            client.is_closed = true;
+        }
+        self.notify_edge(client_id, ToEdge::Close(code, reason.into()), effects);
+    }
+
+    /// Closes the clients that the agent's code has accepted, so that they reconnect.
+    pub fn force_reconnect(&mut self, effects: &mut InstanceEffects) {
+        for client_id in self.ids_where(|_, client| client.profile.is_greeted && !client.is_closed)
         {
-            let Some(client) = self.clients.get(&number) else {
+            self.close(client_id, 1012, client::MESSAGE_LOST, effects);
+        }
+    }
+
+    /// Closes and removes a client without notifying the agent's code.
+    pub fn dismiss(
+        &mut self,
+        client_id: u64,
+        code: u16,
+        reason: &str,
+        effects: &mut InstanceEffects,
+    ) {
+        self.close(client_id, code, reason, effects);
+        self.remove(client_id, effects);
+    }
+
+    pub fn dismiss_all(&mut self, code: u16, reason: &str, effects: &mut InstanceEffects) {
+        while let Some(client_id) = self.by_id.keys().next().copied() {
+            self.dismiss(client_id, code, reason, effects);
+        }
+    }
+
+    pub fn pause(&mut self, client_id: u64, effects: &mut InstanceEffects) {
+        if self.paused.insert(client_id) {
+            self.notify_edge(client_id, ToEdge::Pause(true), effects);
+        }
+    }
+
+    pub fn resume_all(&mut self, effects: &mut InstanceEffects) {
+        for client_id in std::mem::take(&mut self.paused) {
+            self.notify_edge(client_id, ToEdge::Pause(false), effects);
+        }
+    }
+
+    pub fn notify_edge(&self, client_id: u64, message: ToEdge, effects: &mut InstanceEffects) {
+        if let Some(client) = self.get(client_id) {
+            effects.send(client.node.clone(), Relayed::Client(client_id, message));
+        }
+    }
+
+    /// Sends a client's updated profile to its edge node, which keeps it for the next owner.
+    pub fn send_profile(&self, client_id: u64, effects: &mut InstanceEffects) {
+        if let Some(client) = self.get(client_id) {
+            let profile = Box::new(client.profile.clone());
+            self.notify_edge(client_id, ToEdge::Profile(profile), effects);
+        }
+    }
+
+    /// Applies the settings of a new host's class. Clients outlive deployments, so the host may run
+    /// newer code than the host that accepted them.
+    pub fn apply_class(&mut self, class: &Class, effects: &mut InstanceEffects) {
+        for client_id in self.ids_where(|_, _| true) {
+            let Some(InstanceClient { profile, .. }) = self.get_mut(client_id) else {
                 continue;
             };
 
-            self.out.push(Effect::Expel(client.node.clone(), number));
-            self.leave(
-                number,
-                Numbered {
-                    seq: 0,
-                    event: Event::Closed(Closed::abnormal()),
-                    again: false,
-                },
-            );
+            if class.access == Access::Credential && profile.caller.is_none() {
+                // The client may have a credential that was never checked, so let it reconnect.
+                self.close(
+                    client_id,
+                    CloseCode::Restart.number(),
+                    client::NEEDS_CREDENTIAL,
+                    effects,
+                );
+            } else if profile.again != class.again || profile.raw != class.raw {
+                profile.again = class.again;
+                profile.raw = class.raw;
+                self.send_profile(client_id, effects);
+            }
         }
     }
 
-    /// Records that a client's write, received at `came_at_ms`, was accepted.
-    pub(super) fn wrote(&mut self, number: u64, came_at_ms: u64) {
-        let Some(client) = self.clients.get_mut(&number) else {
-            return;
-        };
-        client.wrote_at_ms = self.now_ms;
-        if client
-            .told_at_ms
-            .is_some_and(|told| came_at_ms < told + CROSSING_MS)
-        {
-            self.mixed_up.push_back((self.now_ms + QUIET_MS, number));
-        }
-    }
-
-    pub(super) fn tell_edge(&mut self, number: u64, told: ToEdge) {
-        if let Some(client) = self.clients.get(&number) {
-            self.out.push(Effect::Send(
-                client.node.clone(),
-                Relayed::Client(number, told),
-            ));
-        }
-    }
-
-    /// Sends a client's updated profile to its edge.
-    pub(super) fn share_profile(&mut self, number: u64) {
-        if let Some(client) = self.clients.get(&number) {
-            self.tell_edge(number, ToEdge::Profile(Box::new(client.profile.clone())));
-        }
-    }
-
-    /// Sends a message to clients; it crosses to each node once.
-    pub(super) fn write(&mut self, to: &[u64], body: &Body) {
+    /// Sends a message to clients. It is sent only once to each node.
+    pub fn write(&self, client_ids: &[u64], body: &Body, effects: &mut InstanceEffects) {
         let mut by_node: Vec<(&NodeKey, Vec<u64>)> = Vec::new();
-        for (number, client) in to
-            .iter()
-            .filter_map(|number| self.clients.get_key_value(number))
-        {
+        for &client_id in client_ids {
+            let Some(client) = self.get(client_id) else {
+                continue;
+            };
             match by_node.iter_mut().find(|(node, _)| **node == client.node) {
-                Some((_, numbers)) => numbers.push(*number),
-                None => by_node.push((&client.node, vec![*number])),
+                Some((_, recipients)) => recipients.push(client_id),
+                None => by_node.push((&client.node, vec![client_id])),
             }
         }
 
-        for (node, numbers) in by_node {
-            self.out.push(Effect::Send(
-                node.clone(),
-                Relayed::Write(numbers, body.clone()),
-            ));
+        for (node, recipients) in by_node {
+            effects.send(node.clone(), Relayed::Write(recipients, body.clone()));
         }
     }
 
-    /// Sends a state to those of the clients that receive state frames, each in its own format.
-    pub(super) fn show(&mut self, to: impl IntoIterator<Item = u64>, state: Option<Json>) {
+    /// Sends a message to all clients that the agent's code has accepted, apart from `except`.
+    pub fn broadcast(&self, except: &BTreeSet<u64>, body: &Body, effects: &mut InstanceEffects) {
+        let recipients = self.ids_where(|client_id, client| {
+            client.profile.is_greeted && !except.contains(&client_id)
+        });
+        self.write(&recipients, body, effects);
+    }
+
+    /// Sends the state to the given clients, in the format that each expects. Clients that receive
+    /// no state frames are skipped.
+    pub fn send_state(
+        &mut self,
+        client_ids: impl IntoIterator<Item = u64>,
+        state: Option<&Json>,
+        now_ms: u64,
+        effects: &mut InstanceEffects,
+    ) {
         let Some(state) = state else { return };
-        let (mut new, mut old) = (Vec::new(), Vec::new());
-        for number in to {
-            let Some(client) = self.clients.get_mut(&number) else {
+
+        let mut json_clients = Vec::new();
+        let mut prefixed_clients = Vec::new();
+        for client_id in client_ids {
+            let Some(client) = self.get_mut(client_id) else {
                 continue;
             };
 
             if client.profile.is_greeted && client.profile.protocol && !client.profile.raw {
-                client.told_at_ms = Some(self.now_ms);
+                client.state_sent_at_ms = Some(now_ms);
                 if client.profile.prefixed {
-                    old.push(number)
+                    prefixed_clients.push(client_id);
                 } else {
-                    new.push(number)
+                    json_clients.push(client_id);
                 }
             }
         }
 
-        if !new.is_empty() {
-            self.write(&new, &client::state(&state).into());
+        if !json_clients.is_empty() {
+            self.write(&json_clients, &client::state(state).into(), effects);
         }
-        if !old.is_empty() {
-            self.write(&old, &Body::Text(client::prefixed_state(&state).into()));
+        if !prefixed_clients.is_empty() {
+            let body = Body::Text(client::prefixed_state(state).into());
+            self.write(&prefixed_clients, &body, effects);
+        }
+    }
+
+    /// Sends a new state to all clients, apart from the client that wrote it.
+    pub fn broadcast_state(
+        &mut self,
+        state: &Json,
+        writer: Option<u64>,
+        now_ms: u64,
+        effects: &mut InstanceEffects,
+    ) {
+        let recipients = self.ids_where(|client_id, _| Some(client_id) != writer);
+        self.send_state(recipients, Some(state), now_ms, effects);
+    }
+
+    pub fn has_stale(&self) -> bool {
+        !self.stale.is_empty()
+    }
+
+    pub fn send_state_to_stale(
+        &mut self,
+        state: Option<&Json>,
+        now_ms: u64,
+        effects: &mut InstanceEffects,
+    ) {
+        let stale = std::mem::take(&mut self.stale);
+        self.send_state(stale, state, now_ms, effects);
+    }
+
+    /// Records the state that the clients have at the moment when the instance stops.
+    pub fn record_final_state(&mut self, state: Option<&Json>) {
+        self.state_hash = hash_state(state);
+    }
+
+    /// Sends a state that was just read from the store. It goes to all clients if it differs from
+    /// the state that they last had, and otherwise only to the stale clients.
+    pub fn send_stored_state(
+        &mut self,
+        state: Option<&Json>,
+        now_ms: u64,
+        effects: &mut InstanceEffects,
+    ) {
+        let stored_hash = hash_state(state);
+        if self.state_hash != stored_hash {
+            self.state_hash = stored_hash;
+            self.stale.extend(self.by_id.keys());
+        }
+        self.send_state_to_stale(state, now_ms, effects);
+    }
+
+    /// Records that the agent's code has accepted a state that a client wrote.
+    pub fn record_write(&mut self, client_id: u64, received_at_ms: u64, now_ms: u64) {
+        let Some(client) = self.get_mut(client_id) else {
+            return;
+        };
+
+        client.wrote_at_ms = now_ms;
+        let may_have_crossed = client
+            .state_sent_at_ms
+            .is_some_and(|sent_at_ms| received_at_ms < sent_at_ms + CROSSING_WINDOW_MS);
+        if may_have_crossed {
+            let at_ms = now_ms + RESEND_DELAY_MS;
+            self.state_resends
+                .push_back(ClientDeadline { at_ms, client_id });
+        }
+    }
+
+    /// Marks the clients whose resend is due as stale, unless they are still writing.
+    pub fn mark_due_resends(&mut self, now_ms: u64) {
+        while let Some(ClientDeadline { client_id, .. }) = self
+            .state_resends
+            .pop_front_if(|deadline| now_ms >= deadline.at_ms)
+        {
+            let has_stopped_writing = self
+                .get(client_id)
+                .is_some_and(|client| now_ms >= client.wrote_at_ms + RESEND_DELAY_MS);
+            if has_stopped_writing {
+                self.stale.insert(client_id);
+            }
+        }
+    }
+
+    /// Starts the grace period of a lost node's clients.
+    pub fn mark_node_lost(&mut self, node: &NodeKey, now_ms: u64) {
+        let at_ms = now_ms + LOST_NODE_GRACE_MS;
+        for client_id in self.ids_where(|_, client| client.node == *node) {
+            self.unreachable
+                .push_back(ClientDeadline { at_ms, client_id });
+        }
+    }
+
+    /// Returns the id of the next client of a lost node whose grace period has ended.
+    pub fn pop_unreachable(&mut self, now_ms: u64) -> Option<u64> {
+        let deadline = self
+            .unreachable
+            .pop_front_if(|deadline| now_ms >= deadline.at_ms)?;
+        Some(deadline.client_id)
+    }
+
+    pub fn resend_due_ms(&self) -> Option<u64> {
+        self.state_resends.front().map(|deadline| deadline.at_ms)
+    }
+
+    pub fn unreachable_due_ms(&self) -> Option<u64> {
+        self.unreachable.front().map(|deadline| deadline.at_ms)
+    }
+
+    /// Removes all clients, and tells their edge nodes to attach them to the new owner.
+    /// `interrupted_seqs` has, for each client, the events whose handlers may already have run.
+    pub fn hand_over(
+        &mut self,
+        mut interrupted_seqs: BTreeMap<u64, Vec<u64>>,
+        effects: &mut InstanceEffects,
+    ) {
+        for (client_id, client) in std::mem::take(&mut self.by_id) {
+            let moved = ToEdge::Moved(interrupted_seqs.remove(&client_id).unwrap_or_default());
+            effects.send(client.node, Relayed::Client(client_id, moved));
+        }
+
+        self.stale.clear();
+        self.unreachable.clear();
+        self.state_resends.clear();
+    }
+
+    /// Moves the clients into their compact form.
+    pub fn take_compact(&mut self) -> CompactClients {
+        CompactClients {
+            clients: std::mem::take(&mut self.by_id).into_iter().collect(),
+            state_hash: self.state_hash,
         }
     }
 }

@@ -1,359 +1,414 @@
-//! Queues an instance's events, then dispatches them to the host or rejects them.
+//! Moves an instance's events into its queue, and from the queue to the host (the process that runs
+//! the agent's code). Events that cannot be handled are rejected.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
-use super::queue::{Source, Waiting};
-use super::{Effect, Instance, Phase, Reread};
+use super::clients::InstanceClients;
+use super::effects::InstanceEffects;
+use super::queue::{Queue, Source, Waiting};
+use super::rejection::{client_call_id, reject_event};
+use super::run::{HostedRun, HostedRunPhase};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
+use crate::hosted::INTERRUPTIONS_MAX;
 use crate::hosted::client::{self, ClientFrame};
 use crate::hosted::event::{Body, Event};
-use crate::hosted::frame::{self, Access, ToHost};
-use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge, Visit};
+use crate::hosted::frame::{self, ToHost};
+use crate::hosted::relay::{Failure, HostOrder, Inquiry, Numbered, Part, ToEdge};
 use crate::hosted::sizes::Sizes;
-use crate::hosted::timer::Timer;
+use crate::limits::Limits;
 use crate::wire::websocket::CloseCode;
 
-/// Space reserved for a frame's envelope between nodes.
+/// The space that is reserved for wrapping a frame in a message between nodes.
 const ENVELOPE_BYTES: usize = 1_024;
-/// Bounded because every chunk of a reply repeats the id.
+/// The id of a call is limited in size, because every chunk of the response repeats it.
 const CALL_ID_BYTES_MAX: usize = 256;
 
-/// The call id, if the event is a client's RPC.
-fn call_in(event: &Event) -> Option<smol_str::SmolStr> {
-    match event {
-        Event::Call { id, .. } => Some(id.clone()),
-        Event::Message(Body::Text(text)) if text.contains("\"rpc\"") => match client::read(text)? {
-            ClientFrame::Call { id, .. } => Some(id),
-            ClientFrame::Write { .. } | ClientFrame::Resume { .. } => None,
-        },
-        _ => None,
-    }
+/// Borrows the parts of an instance that an event passes through.
+pub(super) struct InstanceEventDispatcher<'a> {
+    pub limits: &'a Limits,
+    pub now_ms: u64,
+    pub queue: &'a mut Queue,
+    pub clients: &'a mut InstanceClients,
+    pub run: &'a mut HostedRun,
+    pub effects: &'a mut InstanceEffects,
 }
 
-impl Instance {
-    pub(super) fn visited(&mut self, node: NodeKey, visit: Visit) {
-        match visit {
-            Visit::Join(number, profile) => self.join(node, number, *profile),
-            Visit::Event(number, _) if !self.clients.contains_key(&number) => {}
-            Visit::Event(number, numbered) if matches!(numbered.event, Event::Closed(_)) => {
-                self.leave(number, numbered)
-            }
-            Visit::Event(number, numbered) => {
-                self.enqueue(
-                    Source::Client(number, numbered.seq),
-                    numbered.event,
-                    None,
-                    numbered.again,
-                );
-                if self.is_full() && self.paused.insert(number) {
-                    self.tell_edge(number, ToEdge::Pause(true));
-                }
-            }
-            Visit::Ask(number, inquiry) if inquiry.event == Event::Deleted && self.is_owner => {
-                self.dismiss_deleted();
-                self.abandon_start();
-                self.respond(&Source::Asker(node, number), Part::End);
-            }
-            Visit::Ask(number, _) if self.is_full() => {
-                let refusal = Part::Failed(
-                    Failure::NotRun,
-                    "too many messages are queued for this agent".into(),
-                );
-                self.respond(&Source::Asker(node, number), refusal);
-            }
-            Visit::Ask(number, inquiry) => {
-                self.enqueue(
-                    Source::Asker(node, number),
-                    inquiry.event,
-                    inquiry.props,
-                    inquiry.again,
-                );
-            }
-            Visit::Taken(number, bytes) => {
-                let asker = Source::Asker(node, number);
-                if let Some((&n, _)) = self.run.sent.iter().find(|(_, sent)| sent.source == asker) {
-                    self.tell(&ToHost::Taken {
-                        i: self.start(),
-                        n,
-                        bytes,
-                    });
-                }
-            }
-            Visit::GivenUp(number) => {
-                let asker = Source::Asker(node, number);
-                self.give_up(|source| *source == asker);
-            }
-        }
-    }
-
-    pub(super) fn enqueue(
-        &mut self,
-        source: Source,
-        event: Event,
-        props: Option<Json>,
-        again: bool,
-    ) {
-        let waits_ms = match (&source, &event) {
-            (Source::Client(number, _), _) => {
-                let is_raw = self
-                    .clients
-                    .get(number)
-                    .is_some_and(|client| client.profile.raw);
-                (!is_raw && call_in(&event).is_some()).then_some(self.limits.hosted_call_wait_ms)
-            }
-            (_, Event::Request(_) | Event::Timer(_)) => Some(self.limits.hosted_request_wait_ms),
-            _ => Some(self.limits.hosted_call_wait_ms),
-        };
-
-        let expires_ms = waits_ms.map(|waits_ms| self.now_ms.saturating_add(waits_ms));
-        self.queue.push(Waiting {
-            source,
-            event,
-            props,
-            at_ms: self.now_ms,
-            expires_ms,
-            again,
-            interruptions: 0,
-        });
-    }
-
-    pub(super) fn is_full(&self) -> bool {
+impl InstanceEventDispatcher<'_> {
+    fn is_queue_full(&self) -> bool {
         self.queue.reaches(
             self.limits.hosted_queue_events_max,
             self.limits.hosted_queue_bytes_max,
         )
     }
 
-    pub(super) fn resume_clients(&mut self) {
-        let events = self.limits.hosted_queue_events_max;
-        let bytes = self.limits.hosted_queue_bytes_max;
-        if !self.queue.reaches(events.div_ceil(2), bytes.div_ceil(2)) {
-            for number in std::mem::take(&mut self.paused) {
-                self.tell_edge(number, ToEdge::Pause(false));
+    fn enqueue(&mut self, source: Source, event: Event, props: Option<Json>, is_redelivery: bool) {
+        // An event has a timeout only if its sender is waiting for a response.
+        let timeout_ms = match (&source, &event) {
+            (Source::Client(client_id, _), _) => {
+                let is_call = !self.clients.is_raw(*client_id) && client_call_id(&event).is_some();
+                is_call.then_some(self.limits.hosted_call_wait_ms)
             }
+            (_, Event::Request(_) | Event::Timer(_)) => Some(self.limits.hosted_request_wait_ms),
+            _ => Some(self.limits.hosted_call_wait_ms),
+        };
+
+        self.queue.push(Waiting {
+            source,
+            event,
+            props,
+            at_ms: self.now_ms,
+            expires_ms: timeout_ms.map(|timeout_ms| self.now_ms.saturating_add(timeout_ms)),
+            again: is_redelivery,
+            interruptions: 0,
+        });
+    }
+
+    /// Queues a client's event, and pauses the client if the queue is now full.
+    pub fn accept_client_event(&mut self, client_id: u64, event: Numbered) {
+        self.enqueue(
+            Source::Client(client_id, event.seq),
+            event.event,
+            None,
+            event.again,
+        );
+        if self.is_queue_full() {
+            self.clients.pause(client_id, self.effects);
+        }
+    }
+
+    /// Queues the close event of a client that has disconnected. `is_start_blocked` means that the
+    /// instance is waiting for a host or for a retry.
+    pub fn accept_disconnect(
+        &mut self,
+        client_id: u64,
+        close_event: Numbered,
+        is_start_blocked: bool,
+    ) {
+        let is_blocked = is_start_blocked || self.is_queue_full();
+        let Some(client) = self
+            .clients
+            .get_mut(client_id)
+            .filter(|client| !client.has_left)
+        else {
+            return;
+        };
+        client.has_left = true;
+
+        // Messages that were sent just before the disconnect are normally still delivered. They are
+        // dropped only if the code has never seen the client, and they would have to wait.
+        if !client.is_announced && is_blocked {
+            self.queue
+                .extract(|queued| queued.source.is_client(client_id));
+            return self.clients.remove(client_id, self.effects);
+        }
+
+        for (event_id, queued) in &self.run.in_flight {
+            if queued.source.is_client(client_id) && matches!(queued.event, Event::Call { .. }) {
+                self.run.cancel_event(*event_id, self.effects);
+            }
+        }
+
+        let source = Source::Client(client_id, close_event.seq);
+        self.enqueue(source, close_event.event, None, close_event.again);
+    }
+
+    /// Queues a request from a caller without a socket, or rejects it if the queue is full.
+    pub fn accept_request(&mut self, node: NodeKey, request_id: u64, request: Inquiry) {
+        let source = Source::Asker(node, request_id);
+        if self.is_queue_full() {
+            let error = Part::Failed(
+                Failure::NotRun,
+                "too many messages are queued for this agent".into(),
+            );
+            return self.effects.respond(&source, error);
+        }
+
+        self.enqueue(source, request.event, request.props, request.again);
+    }
+
+    /// Tells the host that the caller has read more of a streamed response.
+    pub fn forward_read_progress(&mut self, source: &Source, bytes: usize) {
+        let in_flight = self
+            .run
+            .in_flight
+            .iter()
+            .find(|(_, queued)| queued.source == *source);
+        if let Some((&event_id, _)) = in_flight {
+            let frame = ToHost::Taken {
+                i: self.run.id(),
+                n: event_id,
+                bytes,
+            };
+            self.run.send_frame(&frame, self.effects);
         }
     }
 
     /// Cancels the events whose callers have stopped waiting.
-    pub(super) fn give_up(&mut self, which: impl Fn(&Source) -> bool) {
-        self.queue.extract(|waiting| which(&waiting.source));
-        let mut running = Vec::new();
-        for (n, sent) in self
-            .run
-            .sent
-            .iter_mut()
-            .filter(|(_, sent)| which(&sent.source))
-        {
-            sent.source = Source::Nobody;
-            running.push(*n);
+    pub fn cancel(&mut self, is_abandoned: impl Fn(&Source) -> bool) {
+        self.queue.extract(|queued| is_abandoned(&queued.source));
+
+        let mut running_event_ids = Vec::new();
+        for (event_id, queued) in &mut self.run.in_flight {
+            if is_abandoned(&queued.source) {
+                queued.source = Source::Nobody;
+                running_event_ids.push(*event_id);
+            }
         }
 
-        running
-            .into_iter()
-            .for_each(|n| self.tell(&ToHost::Cancel { i: self.start(), n }));
+        for event_id in running_event_ids {
+            self.run.cancel_event(event_id, self.effects);
+        }
     }
 
-    /// Dispatches queued events up to the host's capacity.
-    pub(super) fn dispatch(&mut self) {
-        let may = self.run.phase == Phase::Awake
-            && !self.run.is_host_full
-            && self.doubt == Reread::None
-            && self.run.held.bytes() < self.limits.hosted_queue_bytes_max
-            && !self.is_holding_back();
+    /// Resumes the paused clients once the queue is less than half full.
+    pub fn resume_clients(&mut self) {
+        let half_events = self.limits.hosted_queue_events_max.div_ceil(2);
+        let half_bytes = self.limits.hosted_queue_bytes_max.div_ceil(2);
+        if !self.queue.reaches(half_events, half_bytes) {
+            self.clients.resume_all(self.effects);
+        }
+    }
 
-        // A handler waiting for another agent frees its slot, since that agent may call back.
-        let most = self
+    /// Sends queued events to the host, as far as its capacity allows.
+    pub fn dispatch(&mut self) {
+        let is_ready = self.run.phase == HostedRunPhase::Running
+            && !self.run.is_host_full
+            && self.run.unapplied.bytes() < self.limits.hosted_queue_bytes_max
+            && !self.run.is_holding_back(self.now_ms);
+        if !is_ready {
+            return;
+        }
+
+        // A handler that waits for another agent does not count, because that agent may call back.
+        let uncounted = self.run.calls_in_progress + self.run.streaming.len();
+        let in_flight_max = self
             .limits
             .hosted_events_per_instance_max
-            .saturating_add(self.run.calls + self.run.streaming.len());
+            .saturating_add(uncounted);
 
-        while may && self.run.sent.len() < most {
-            let Some(waiting) = self.queue.pop() else {
+        while self.run.in_flight.len() < in_flight_max {
+            let Some(queued) = self.queue.pop() else {
                 return;
             };
-
-            match waiting.source {
-                Source::Client(number, seq) => self.send_of_client(number, seq, waiting),
-                _ if waiting.event == Event::Wake => self.respond(&waiting.source, Part::End),
-                _ if matches!(&waiting.event, Event::Request(asked) if asked.is_anonymous())
-                    && self.needs_credential() =>
-                {
-                    // The accepting node did not yet know that a credential is required; on the
-                    // retry it will.
-                    self.refuse(&waiting, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
+            match queued.source {
+                Source::Client(client_id, seq) => {
+                    self.dispatch_client_event(client_id, seq, queued)
                 }
-                // The store holds the next one back, unless the running one has replaced or
-                // cancelled itself.
-                _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => {
-                    self.refuse(
-                        &waiting,
-                        Failure::NotRun,
-                        "this timer must wait, because another timer is still running".into(),
-                    )
-                }
-                _ => self.send(waiting),
+                _ => self.dispatch_request(queued),
             }
         }
     }
 
-    pub(super) fn running_timer(&self) -> Option<&Timer> {
-        self.run.sent.values().find_map(|sent| {
-            if let Event::Timer(firing) = &sent.event {
-                Some(&firing.timer)
-            } else {
-                None
+    fn dispatch_request(&mut self, queued: Waiting) {
+        match &queued.event {
+            Event::Wake => self.effects.respond(&queued.source, Part::End),
+            // The node that accepted the request did not yet know that a credential is required. It
+            // will know when the caller retries.
+            Event::Request(request) if request.is_anonymous() && self.run.needs_credential() => {
+                self.reject(&queued, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
             }
-        })
+            // The store normally releases only one timer of an instance at a time. A second timer
+            // can arrive if the running timer has replaced or cancelled itself.
+            Event::Timer(_) if self.run.running_timer().is_some() => {
+                let message = "this timer must wait, because another timer is still running";
+                self.reject(&queued, Failure::NotRun, message.into());
+            }
+            _ => self.send_to_host(queued),
+        }
     }
 
-    pub(super) fn needs_credential(&self) -> bool {
-        self.class_is(|class| class.access == Access::Credential)
-    }
-
-    fn send_of_client(&mut self, number: u64, seq: u64, mut waiting: Waiting) {
-        let is_raw = self.class_is(|class| class.raw);
-        let needs_credential = self.needs_credential();
-        let Some(client) = self.clients.get_mut(&number) else {
+    fn dispatch_client_event(&mut self, client_id: u64, seq: u64, mut queued: Waiting) {
+        let is_raw = self.run.is_raw();
+        let needs_credential = self.run.needs_credential();
+        let Some(client) = self.clients.get_mut(client_id) else {
             return;
         };
 
-        match &waiting.event {
+        match &queued.event {
             Event::Connect(_) if needs_credential && client.profile.caller.is_none() => {
-                return self.dismiss(
-                    number,
-                    CloseCode::Restart.number(),
+                let code = CloseCode::Restart.number();
+                return self.clients.dismiss(
+                    client_id,
+                    code,
                     client::NEEDS_CREDENTIAL,
+                    self.effects,
                 );
             }
             Event::Connect(_) => client.is_announced = true,
-            _ if !client.profile.is_inside => return self.queue.set_aside(number, waiting),
+            _ if !client.profile.is_inside => return self.queue.set_aside(client_id, queued),
             Event::Closed(_) => {}
-            // In particular, drop messages that a client sent before `onConnect` rejected it.
+            // This includes the messages that a client sent before `onConnect` rejected it.
             _ if client.is_closed => return,
             Event::Message(Body::Text(text)) if !is_raw => match client::read(text) {
                 Some(ClientFrame::Write { value, prefixed }) => {
-                    waiting.event = Event::Write(value);
-                    if prefixed && !std::mem::replace(&mut client.profile.prefixed, true) {
-                        self.share_profile(number);
+                    queued.event = Event::Write(value);
+                    if prefixed && !client.profile.prefixed {
+                        client.profile.prefixed = true;
+                        self.clients.send_profile(client_id, self.effects);
                     }
                 }
                 Some(ClientFrame::Call { id, .. }) if id.len() > CALL_ID_BYTES_MAX => {
-                    return self.close(number, 1009, "a call id must be at most 256 bytes");
+                    return self.clients.close(
+                        client_id,
+                        1009,
+                        "a call id must be at most 256 bytes",
+                        self.effects,
+                    );
                 }
                 Some(ClientFrame::Call { id, method, args }) => {
-                    waiting.event = Event::Call { id, method, args }
+                    queued.event = Event::Call { id, method, args }
                 }
                 Some(ClientFrame::Resume { probe }) => {
                     let reply = client::nothing_to_resume(probe.as_deref());
-                    return self.tell_edge(number, ToEdge::Ended(seq, Some(reply.into())));
+                    let ended = ToEdge::Ended(seq, Some(reply.into()));
+                    return self.clients.notify_edge(client_id, ended, self.effects);
                 }
                 None => {}
             },
             _ => {}
         }
 
-        self.send(waiting);
+        self.send_to_host(queued);
     }
 
-    fn send(&mut self, waiting: Waiting) {
-        let client = match waiting.source {
-            Source::Client(number, _) => self
+    fn send_to_host(&mut self, queued: Waiting) {
+        let client = match queued.source {
+            Source::Client(client_id, _) => self
                 .clients
-                .get(&number)
-                .map(|client| (number, &client.profile)),
+                .get(client_id)
+                .map(|client| (client_id, client)),
             _ => None,
         };
+        let profile = client.map(|(client_id, client)| (client_id, &client.profile));
+        let has_client_left = client.is_some_and(|(_, client)| client.has_left);
 
-        self.run.numbers += 1;
+        self.run.last_event_id += 1;
+        let event_id = self.run.last_event_id;
         let frame = frame::event(
-            self.start(),
-            self.run.numbers,
-            client,
-            &waiting.event,
-            waiting.again,
+            self.run.id(),
+            event_id,
+            profile,
+            &queued.event,
+            queued.again,
         );
 
-        let most = Sizes::of(&self.limits).frame_bytes_max();
-        if frame.as_bytes().len() + ENVELOPE_BYTES > most {
-            let problem = format!(
-                "the data sent to the hosted agent is too large. As JSON, it exceeds the limit of {most} bytes"
+        let bytes_max = Sizes::of(self.limits).frame_bytes_max();
+        if frame.as_bytes().len() + ENVELOPE_BYTES > bytes_max {
+            let message = format!(
+                "the data sent to the hosted agent is too large. As JSON, it exceeds the limit of {bytes_max} bytes"
             );
-            return self.refuse(&waiting, Failure::TooLarge, problem.into());
+            return self.reject(&queued, Failure::TooLarge, message.into());
         }
 
-        self.order(HostOrder::Event(frame));
-        if let (Source::Client(number, _), Event::Call { .. }) = (&waiting.source, &waiting.event)
-            && self
-                .clients
-                .get(number)
-                .is_some_and(|client| client.has_left)
-        {
-            // Run the event for its side effects, but cancel the output: an unread stream would
-            // never end.
-            self.tell(&ToHost::Cancel {
-                i: self.start(),
-                n: self.run.numbers,
-            });
+        self.run.send_command(HostOrder::Event(frame), self.effects);
+        if has_client_left && matches!(queued.event, Event::Call { .. }) {
+            // The call runs for its side effects. Its output is cancelled, because a stream that
+            // nobody reads would never end.
+            self.run.cancel_event(event_id, self.effects);
         }
-
-        self.run.sent.insert(self.run.numbers, waiting);
+        self.run.in_flight.insert(event_id, queued);
     }
 
-    pub(super) fn refuse_expired(&mut self) {
+    fn reject(&mut self, queued: &Waiting, failure: Failure, message: Cow<'static, str>) {
+        reject_event(queued, failure, message, self.clients, self.effects);
+    }
+
+    /// Rejects the queued events that match `predicate`.
+    pub fn reject_queued(
+        &mut self,
+        predicate: impl Fn(&Waiting) -> bool,
+        failure: Failure,
+        message: &'static str,
+    ) {
+        for queued in self.queue.extract(predicate) {
+            self.reject(&queued, failure, message.into());
+        }
+    }
+
+    pub fn reject_expired(&mut self, is_waiting_for_host: bool) {
         let now_ms = self.now_ms;
         if self.queue.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
             return;
         }
 
-        let why = if self.is_seeking {
+        let message = if is_waiting_for_host {
             "No host is available for this agent, so the request did not run. Retry later"
         } else {
             "The request timed out in the agent's queue and did not run. Retry later"
         };
+        let is_expired = |queued: &Waiting| queued.expires_ms.is_some_and(|at_ms| now_ms >= at_ms);
+        self.reject_queued(is_expired, Failure::NotRun, message);
+    }
 
-        for waiting in self
-            .queue
-            .extract(|waiting| waiting.expires_ms.is_some_and(|at| now_ms >= at))
-        {
-            self.refuse(&waiting, Failure::NotRun, why.into());
+    /// Disconnects the clients of a deleted instance, and rejects their events and the timers.
+    /// Other requests stay queued, and will create the instance again.
+    pub fn clear_after_deletion(&mut self) {
+        const REASON: &str = "the agent was deleted";
+        self.clients.dismiss_all(1001, REASON, self.effects);
+
+        let is_obsolete = |queued: &Waiting| {
+            matches!(queued.source, Source::Client(..)) || matches!(queued.event, Event::Timer(_))
+        };
+        self.reject_queued(is_obsolete, Failure::NotRun, REASON);
+    }
+
+    /// Handles the events that were on the host when its run ended. Their handlers may have partly
+    /// run, so only the events that are safe to repeat are queued again.
+    pub fn retry_or_reject(
+        &mut self,
+        interrupted: BTreeMap<u64, Waiting>,
+        redelivers_messages: bool,
+    ) {
+        // Each event goes to the front of the queue, so the last event must be handled first.
+        for queued in interrupted.into_values().rev() {
+            let is_repeatable = match queued.event {
+                Event::Connect(_) | Event::Write(_) | Event::Closed(_) => true,
+                Event::Message(_) => redelivers_messages,
+                _ => false,
+            };
+
+            match queued.source {
+                Source::Client(client_id, _) if !self.clients.contains(client_id) => {}
+                Source::Client(client_id, _) if is_repeatable => {
+                    self.queue.bring_back(client_id);
+                    let interruptions = queued.interruptions + 1;
+                    if interruptions < INTERRUPTIONS_MAX {
+                        self.queue.push_first(Waiting {
+                            again: true,
+                            interruptions,
+                            ..queued
+                        });
+                    } else {
+                        let message = "the agent was interrupted repeatedly while it was handling this request";
+                        self.reject(&queued, Failure::Threw, message.into());
+                    }
+                }
+                _ => self.reject(&queued, Failure::Interrupted, client::RESTARTED.into()),
+            }
         }
     }
 
-    /// Fails an event. On a raw socket, closing is the only way to signal that.
-    pub(super) fn refuse(&mut self, waiting: &Waiting, failure: Failure, why: Cow<'static, str>) {
-        let Source::Client(number, seq) = waiting.source else {
-            return self.respond(&waiting.source, Part::Failed(failure, why));
-        };
-
-        let is_raw = self
-            .clients
-            .get(&number)
-            .is_some_and(|client| client.profile.raw);
-        if let Some(id) = call_in(&waiting.event).filter(|_| !is_raw) {
-            return self.tell_edge(
-                number,
-                ToEdge::Ended(seq, Some(client::failure(&id, &why).into())),
-            );
+    /// Redirects all clients and callers to the node that now owns the instance. The clients' nodes
+    /// resend their unfinished events there.
+    pub fn hand_over(&mut self) {
+        let mut interrupted_seqs: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for queued in self.queue.extract(|_| true) {
+            match queued.source {
+                Source::Client(client_id, seq) => {
+                    if queued.again {
+                        interrupted_seqs.entry(client_id).or_default().push(seq);
+                    }
+                }
+                source => {
+                    let error =
+                        Part::Failed(Failure::Moved, "the agent is moving to another node".into());
+                    self.effects.respond(&source, error);
+                }
+            }
         }
 
-        let (code, why) = match failure {
-            Failure::TooLarge => (1009, &*why),
-            Failure::NoStart | Failure::Threw => (1011, &*why),
-            Failure::Interrupted => (1012, client::MESSAGE_LOST),
-            Failure::Moved | Failure::NotRun => (1013, &*why),
-        };
-
-        match waiting.event {
-            Event::Connect(_) | Event::Closed(_) => self.dismiss(number, code, why),
-            _ => self.close(number, code, why),
-        }
-    }
-
-    pub(super) fn respond(&mut self, source: &Source, part: Part) {
-        if let Source::Asker(node, number) = source {
-            self.out
-                .push(Effect::Send(node.clone(), Relayed::Respond(*number, part)));
-        }
+        self.clients.hand_over(interrupted_seqs, self.effects);
     }
 }

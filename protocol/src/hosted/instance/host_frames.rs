@@ -1,226 +1,260 @@
-//! Applies a host's frames once all earlier changes are stored.
+//! Applies the output of an instance's code: messages to clients, state updates, responses to
+//! events, and requests to the server. The frames arrive here only after all earlier changes have
+//! been stored.
 
-use super::queue::{Source, Waiting};
-use super::{Effect, Instance, Phase};
+use super::Effect;
+use super::clients::InstanceClients;
+use super::effects::InstanceEffects;
+use super::queue::{Queue, Source, Waiting};
+use super::rejection::reject_event;
+use super::run::HostedRun;
 use crate::hosted::client;
 use crate::hosted::event::{Body, Event};
-use crate::hosted::frame::{
-    Decision, EventOutput, HostRequest, InstanceFrame, StopReason, To, ToHost,
-};
+use crate::hosted::frame::{Decision, EventOutput, HostRequest, InstanceFrame, To, ToHost};
+use crate::hosted::names::Key;
 use crate::hosted::relay::{Failure, Part, ToEdge};
 use crate::hosted::storage::Problem;
+use crate::limits::Limits;
 
-/// The error shown to outside callers, who must never see the exception.
-const FAILED: &str = "the agent failed";
+/// The error that is shown to outside callers, who must never see the code's exception.
+const GENERIC_ERROR: &str = "the agent failed";
 
-impl Instance {
-    pub(super) fn act(&mut self, spoken: InstanceFrame) {
-        match spoken {
-            InstanceFrame::Connection(number, decision) => self.decide(number, decision),
-            InstanceFrame::Send {
-                body: Body::Text(text),
-                ..
-            } if client::crashes_clients(&text) && !self.class_is(|class| class.raw) => {}
-            InstanceFrame::Send {
-                to: To::One(number),
-                body,
-            } => self.write(&[number], &body),
-            InstanceFrame::Send {
-                to: To::All { except },
-                body,
-            } => {
-                let greeted = self
-                    .clients
-                    .iter()
-                    .filter(|(_, client)| client.profile.is_greeted);
-                let to: Vec<u64> = greeted
-                    .map(|(number, _)| *number)
-                    .filter(|number| !except.contains(number))
-                    .collect();
-                self.write(&to, &body);
-            }
+/// Borrows the parts of an instance that the code's output affects.
+pub(super) struct HostFrameHandler<'a> {
+    pub key: &'a Key,
+    pub limits: &'a Limits,
+    pub now_ms: u64,
+    pub queue: &'a mut Queue,
+    pub clients: &'a mut InstanceClients,
+    pub run: &'a mut HostedRun,
+    pub effects: &'a mut InstanceEffects,
+}
+
+impl HostFrameHandler<'_> {
+    pub fn apply(&mut self, frame: InstanceFrame) {
+        match frame {
+            InstanceFrame::Connection(client_id, update) => self.update_profile(client_id, update),
+            InstanceFrame::Send { to, body } => self.send_message(to, &body),
             InstanceFrame::State { value, from } if !self.run.is_deleted => {
-                self.run.state = Some(value.clone());
-                let others: Vec<u64> = self
-                    .clients
-                    .keys()
-                    .copied()
-                    .filter(|number| Some(*number) != from)
-                    .collect();
-                self.show(others, Some(value));
+                self.clients
+                    .broadcast_state(&value, from, self.now_ms, self.effects);
+                self.run.state = Some(value);
             }
             InstanceFrame::State { .. } | InstanceFrame::Pages { .. } => {}
             InstanceFrame::Close {
                 client,
                 code,
                 reason,
-            } => self.close(client, code, &reason),
-            InstanceFrame::Part { event, given } => self.pass_on(event, given),
-            InstanceFrame::Done { event: 0, result } => self.started(result.is_ok()),
-            InstanceFrame::Done { event, result } => {
-                self.run.streaming.remove(&event);
-                if let Some(sent) = self.run.sent.remove(&event) {
-                    self.done(&sent, result);
-                }
-                if self.run.sent.is_empty() {
-                    // An emptied B-tree keeps its root node, which is larger than the rest of an
-                    // idle instance.
-                    self.run.sent.clear();
-                    self.run.streaming.clear();
-                }
-            }
-            InstanceFrame::Idle => {
-                if self.run.phase == Phase::Awake
-                    && self.run.sent.is_empty()
-                    && self.queue.is_empty()
-                {
-                    self.stop(StopReason::Idle);
-                }
-            }
-            InstanceFrame::Stopped if self.run.phase == Phase::Lost => self.lose_start(),
-            InstanceFrame::Stopped => self.end_start(),
-            InstanceFrame::Ask(question, asked) => self.asked(question, asked),
+            } => self.clients.close(client, code, &reason, self.effects),
+            InstanceFrame::Part {
+                event,
+                given: output,
+            } => self.forward_partial_output(event, output),
+            InstanceFrame::Done { event, result } => self.finish_event(event, result),
+            InstanceFrame::Ask(request_id, request) => self.handle_request(request_id, request),
+            // These frames end the run, so the instance handles them itself.
+            InstanceFrame::Idle | InstanceFrame::Stopped => {}
         }
     }
 
-    fn asked(&mut self, question: u64, asked: HostRequest) {
-        let most = self.limits.hosted_calls_max;
-        let problem = match asked {
-            HostRequest::Agent(call) if self.run.calls < most => {
-                self.run.calls += 1;
-                return self.out.push(Effect::Call(self.start(), question, call));
-            }
-            HostRequest::Agent(_) => Problem {
-                why: format!("an agent can have at most {most} calls to other agents in progress"),
-                retry: true,
-            },
-            // Reached only after deletion; otherwise the command went to the store.
-            HostRequest::Store(_) => "this agent was deleted".to_owned().into(),
-            HostRequest::Sync => return self.tell(&ToHost::answer(question, &Ok(None))),
-            HostRequest::Wrongly(why) => why.into(),
-        };
-        self.tell(&ToHost::answer(question, &Err(problem)));
+    fn send_message(&mut self, to: To, body: &Body) {
+        if body.as_text().is_some_and(client::crashes_clients) && !self.run.is_raw() {
+            return;
+        }
+
+        match to {
+            To::One(client_id) => self.clients.write(&[client_id], body, self.effects),
+            To::All { except } => self.clients.broadcast(&except, body, self.effects),
+        }
     }
 
-    fn decide(&mut self, number: u64, decision: Decision) {
-        let (Some(client), Some(placement)) = (self.clients.get_mut(&number), &self.placement)
+    fn send_state(&mut self, client_id: u64) {
+        let state = self.run.state.as_ref();
+        self.clients
+            .send_state([client_id], state, self.now_ms, self.effects);
+    }
+
+    fn handle_request(&mut self, request_id: u64, request: HostRequest) {
+        let calls_max = self.limits.hosted_calls_max;
+        let result = match request {
+            HostRequest::Agent(call) if self.run.calls_in_progress < calls_max => {
+                self.run.calls_in_progress += 1;
+                return self
+                    .effects
+                    .push(Effect::Call(self.run.id(), request_id, call));
+            }
+            HostRequest::Agent(_) => Err(Problem {
+                why: format!(
+                    "an agent can have at most {calls_max} calls to other agents in progress"
+                ),
+                retry: true,
+            }),
+            // A store command gets here only if the instance was deleted. Otherwise, the command
+            // was sent to the store.
+            HostRequest::Store(_) => Err("this agent was deleted".to_owned().into()),
+            HostRequest::Sync => Ok(None),
+            HostRequest::Wrongly(reason) => Err(reason.into()),
+        };
+
+        self.run
+            .send_frame(&ToHost::answer(request_id, &result), self.effects);
+    }
+
+    /// Updates a client's profile. The first update means that the code has accepted the client.
+    fn update_profile(&mut self, client_id: u64, update: Decision) {
+        let (Some(client), Some(class)) = (self.clients.get_mut(client_id), self.run.class())
         else {
             return;
         };
 
         let profile = &mut client.profile;
-        profile.tags = decision
-            .tags
-            .unwrap_or_else(|| std::mem::take(&mut profile.tags));
-        profile.readonly = decision.readonly.unwrap_or(profile.readonly);
-        profile.protocol = decision.protocol.unwrap_or(profile.protocol);
-        profile.state = decision.state.or_else(|| profile.state.take());
-        profile.again = placement.class.again;
-        profile.raw = placement.class.raw;
-        profile.reset = placement.class.reset;
-        if !std::mem::replace(&mut profile.is_greeted, true) && profile.protocol && !profile.raw {
-            if placement.class.identity {
-                let identity =
-                    client::identity(&self.key.class, &self.key.name, self.run.state.is_some());
-                self.write(&[number], &identity.into());
-            }
-            self.show([number], self.run.state.clone());
-            self.write(&[number], &Body::Text(client::MCP.into()));
+        if let Some(tags) = update.tags {
+            profile.tags = tags;
         }
+        if update.state.is_some() {
+            profile.state = update.state;
+        }
+        profile.readonly = update.readonly.unwrap_or(profile.readonly);
+        profile.protocol = update.protocol.unwrap_or(profile.protocol);
+        profile.again = class.again;
+        profile.raw = class.raw;
+        profile.reset = class.reset;
 
-        self.share_profile(number);
+        let is_first_update = !std::mem::replace(&mut profile.is_greeted, true);
+        if is_first_update && profile.protocol && !profile.raw {
+            let sends_identity = class.identity;
+            self.send_initial_frames(client_id, sends_identity);
+        }
+        self.clients.send_profile(client_id, self.effects);
     }
 
-    /// Forwards an event's partial output.
-    fn pass_on(&mut self, event: u64, given: EventOutput) {
-        let Some(sent) = self.run.sent.get(&event) else {
+    /// Sends the frames that the client SDK expects at the start of a connection.
+    fn send_initial_frames(&mut self, client_id: u64, sends_identity: bool) {
+        if sends_identity {
+            let identity =
+                client::identity(&self.key.class, &self.key.name, self.run.state.is_some());
+            self.clients
+                .write(&[client_id], &identity.into(), self.effects);
+        }
+        self.send_state(client_id);
+        self.clients
+            .write(&[client_id], &Body::Text(client::MCP.into()), self.effects);
+    }
+
+    fn forward_partial_output(&mut self, event_id: u64, output: EventOutput) {
+        let Some(queued) = self.run.in_flight.get(&event_id) else {
             return;
         };
-
         if self.run.streaming.len() < self.limits.hosted_connections_max {
-            self.run.streaming.insert(event);
+            self.run.streaming.insert(event_id);
         }
 
-        let source = sent.source.clone();
-        let parts = match (&sent.event, &source) {
-            (Event::Call { id, .. }, Source::Client(number, _)) => {
-                return self.write(
-                    &[*number],
-                    &client::result(id, given.value.as_ref(), false).into(),
-                );
+        let parts = match (&queued.event, &queued.source) {
+            (Event::Call { id, .. }, Source::Client(client_id, _)) => {
+                let chunk = client::result(id, output.value.as_ref(), false);
+                return self
+                    .clients
+                    .write(&[*client_id], &chunk.into(), self.effects);
             }
-            (Event::Request(_), _) => [given.head.map(Part::Head), given.body.map(Part::Body)],
-            (Event::Task(_), _) => [given.value.map(Part::Chunk), None],
+            (Event::Request(_), _) => [output.head.map(Part::Head), output.body.map(Part::Body)],
+            (Event::Task(_), _) => [output.value.map(Part::Chunk), None],
             _ => return,
         };
-
-        parts
-            .into_iter()
-            .flatten()
-            .for_each(|part| self.respond(&source, part));
+        for part in parts.into_iter().flatten() {
+            self.effects.respond(&queued.source, part);
+        }
     }
 
-    fn done(&mut self, sent: &Waiting, result: Result<EventOutput, String>) {
-        match (&sent.source, result) {
-            (&Source::Client(number, seq), result) => {
-                self.done_for_client(number, seq, sent, result)
+    fn finish_event(&mut self, event_id: u64, result: Result<EventOutput, String>) {
+        self.run.streaming.remove(&event_id);
+        if let Some(queued) = self.run.in_flight.remove(&event_id) {
+            match queued.source {
+                Source::Client(client_id, seq) => {
+                    self.finish_client_event(client_id, seq, &queued, result)
+                }
+                _ => self.finish_request(&queued, result),
             }
-            (source, Ok(EventOutput { value, head, body })) => {
+        }
+
+        if self.run.in_flight.is_empty() {
+            // A B-tree keeps its root node after its last entry is removed, and that node is larger
+            // than the rest of an idle instance. Clearing the tree frees the node.
+            self.run.in_flight.clear();
+            self.run.streaming.clear();
+        }
+    }
+
+    fn finish_request(&mut self, queued: &Waiting, result: Result<EventOutput, String>) {
+        match result {
+            Ok(EventOutput { value, head, body }) => {
                 let parts = [
                     head.map(Part::Head),
                     body.map(Part::Body),
                     value.map(Part::Value),
                     Some(Part::End),
                 ];
-                parts
-                    .into_iter()
-                    .flatten()
-                    .for_each(|part| self.respond(source, part));
+                for part in parts.into_iter().flatten() {
+                    self.effects.respond(&queued.source, part);
+                }
             }
-            (_, Err(_)) if matches!(sent.event, Event::Request(_)) => {
-                self.refuse(sent, Failure::Threw, FAILED.into())
+            Err(error) => {
+                let is_http_request = matches!(queued.event, Event::Request(_));
+                let message = if is_http_request {
+                    GENERIC_ERROR.into()
+                } else {
+                    error.into()
+                };
+                reject_event(queued, Failure::Threw, message, self.clients, self.effects);
             }
-            (_, Err(error)) => self.refuse(sent, Failure::Threw, error.into()),
         }
     }
 
-    fn done_for_client(
+    fn finish_client_event(
         &mut self,
-        number: u64,
+        client_id: u64,
         seq: u64,
-        sent: &Waiting,
+        queued: &Waiting,
         result: Result<EventOutput, String>,
     ) {
         let mut reply = None;
-        match (&sent.event, result) {
+        match (&queued.event, result) {
             (Event::Connect(_), result) => {
                 if result.is_err() {
-                    self.close(number, 1011, FAILED);
+                    self.clients
+                        .close(client_id, 1011, GENERIC_ERROR, self.effects);
                 }
-                if let Some(client) = self.clients.get_mut(&number) {
+                if let Some(client) = self.clients.get_mut(client_id) {
                     client.profile.is_inside = true;
                 }
-                self.queue.bring_back(number);
+                self.queue.bring_back(client_id);
             }
-            (Event::Closed(_), _) => return self.forget(number),
-            (Event::Write(_), Ok(_)) => self.wrote(number, sent.at_ms),
+            (Event::Closed(_), _) => return self.clients.remove(client_id, self.effects),
+            (Event::Write(_), Ok(_)) => {
+                self.clients
+                    .record_write(client_id, queued.at_ms, self.now_ms)
+            }
             (Event::Write(_), Err(error)) => {
                 let error = if error.is_empty() {
                     client::REJECTED
                 } else {
                     &error
                 };
-                self.write(&[number], &client::state_refused(error).into());
-                // Resend the state, or the client keeps its own rejected write.
-                self.show([number], self.run.state.clone());
+                self.clients.write(
+                    &[client_id],
+                    &client::state_refused(error).into(),
+                    self.effects,
+                );
+                // Without this, the client would keep the state that was rejected.
+                self.send_state(client_id);
             }
-            (Event::Call { id, .. }, Ok(given)) => {
-                reply = Some(client::result(id, given.value.as_ref(), true))
+            (Event::Call { id, .. }, Ok(output)) => {
+                reply = Some(client::result(id, output.value.as_ref(), true))
             }
             (Event::Call { id, .. }, Err(error)) => reply = Some(client::failure(id, &error)),
             _ => {}
         }
 
-        self.tell_edge(number, ToEdge::Ended(seq, reply.map(Body::from)));
+        let ended = ToEdge::Ended(seq, reply.map(Body::from));
+        self.clients.notify_edge(client_id, ended, self.effects);
     }
 }

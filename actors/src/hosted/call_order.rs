@@ -1,0 +1,34 @@
+//! Keeps the calls from one hosted agent to other agents in order until they are sent, although
+//! each call runs in its own task.
+
+use tokio::sync::oneshot;
+
+/// Hands out tickets to one caller's calls. It holds the signal of the latest ticket.
+#[derive(Default)]
+pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
+
+/// One call's position in a [`CallOrder`]. Dropping the ticket lets the next call proceed.
+pub(super) struct CallTicket {
+    previous_dropped: Option<oneshot::Receiver<()>>,
+    _signal_on_drop: oneshot::Sender<()>,
+}
+
+impl CallOrder {
+    pub fn next_ticket(&mut self) -> CallTicket {
+        let (sender, receiver) = oneshot::channel();
+        CallTicket {
+            previous_dropped: self.0.replace(receiver),
+            _signal_on_drop: sender,
+        }
+    }
+}
+
+impl CallTicket {
+    /// Waits until the previous ticket has been dropped.
+    pub async fn wait(&mut self) {
+        if let Some(previous_dropped) = self.previous_dropped.take() {
+            // Nothing is ever sent, so the result is always an error.
+            let _ = previous_dropped.await;
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! The WebSocket of a host, which is a process that runs the code of hosted agents. A host that
+//! reconnects gets a new socket, but can keep its session.
+
+use std::sync::Arc;
+
+use muster_protocol::hosted::frame::ToHost;
+use muster_protocol::wire::websocket::encoder;
+
+use crate::egress::liveness::PeerLiveness;
+use crate::egress::{Class, Sink};
+
+pub(super) struct HostSocket {
+    pub sink: Arc<Sink>,
+    pub liveness: PeerLiveness,
+}
+
+impl HostSocket {
+    /// Returns how long ago the host last sent anything.
+    pub fn silent_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.liveness.heard_at_ms())
+    }
+
+    /// Writes a frame that is neither counted nor resent after a reconnect.
+    pub fn write_control(&self, frame: &ToHost<'_>) {
+        self.sink
+            .write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
+    }
+}

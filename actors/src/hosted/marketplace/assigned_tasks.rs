@@ -1,0 +1,284 @@
+//! Runs the tasks that are addressed to a hosted agent, as opposed to the tasks that it claims from
+//! a queue. The open tasks are read from the store. A task is therefore not missed if it was
+//! created, or left unfinished, while no host or node was running.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::hosted::relay::Failure;
+use muster_protocol::tasks::lifecycle::suspects::limit_after;
+use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
+use tokio::sync::Notify;
+
+use super::stand_in::{ATTEMPTS_MAX, StandIn, failed_outcome, rejected_outcome};
+use crate::ports::store::{PageRequest, StoreError, StoreResult, TaskFilter};
+use crate::runtime;
+use crate::runtime::failure_log::FailureLog;
+
+/// How often the store is checked when no event arrives.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The delay before retrying a task that a host with an older library might not be able to run.
+const OLDER_HOST_DELAY: Duration = Duration::from_secs(2);
+/// How many open tasks one scan of the store returns. The oldest tasks are preferred.
+const BACKLOG_MAX: usize = 10_000;
+const TASKS_PER_READ: usize = 100;
+
+static READ_FAILURES: FailureLog = FailureLog::new("tasks of hosted agents");
+
+/// Returns whether a task is addressed to its agent and may run now. Other tasks reach the agent
+/// through a claim on a queue.
+fn is_assigned(task: &Task) -> bool {
+    task.queue.as_ref().is_none_or(|record| {
+        record.terms.policy.is_named
+            && !task.is_withheld()
+            && record.available_at <= task.updated_at
+    })
+}
+
+pub(super) struct AssignedTaskRunner {
+    stand_in: Arc<StandIn>,
+    task_finished: Notify,
+}
+
+impl AssignedTaskRunner {
+    pub fn new(stand_in: Arc<StandIn>) -> Arc<Self> {
+        Arc::new(Self {
+            stand_in,
+            task_finished: Notify::new(),
+        })
+    }
+
+    /// Runs the agent's open tasks, oldest first, until the future is dropped.
+    pub async fn run_open_tasks(self: &Arc<Self>) {
+        let StandIn {
+            services,
+            key,
+            task_assigned,
+            ..
+        } = &*self.stand_in;
+        let concurrent_max = self.stand_in.concurrent_tasks_max();
+
+        loop {
+            let open_tasks = if services.handovers.may_claim(key).await {
+                READ_FAILURES.note(self.scan_open_tasks().await)
+            } else {
+                None
+            };
+            let pause = if open_tasks.is_some() {
+                POLL_INTERVAL
+            } else {
+                RETRY_DELAY
+            };
+
+            for task_id in open_tasks.into_iter().flatten() {
+                while services.running_tasks.load(key).claims as usize >= concurrent_max {
+                    // The timeout is needed because the instance also runs tasks from elsewhere.
+                    let _ = tokio::time::timeout(RETRY_DELAY, self.task_finished.notified()).await;
+                }
+
+                if services.running_tasks.try_insert(task_id, key) {
+                    runtime::spawn(self.clone().run_and_clean_up(task_id));
+                }
+            }
+
+            let _ = tokio::time::timeout(pause, task_assigned.notified()).await;
+        }
+    }
+
+    async fn run_and_clean_up(self: Arc<Self>, task_id: TaskId) {
+        self.run_task(task_id).await;
+        self.stand_in.services.running_tasks.remove(task_id);
+
+        // If the task suspended itself, it may have woken while it still counted as running.
+        let has_woken = self
+            .load_open_task(task_id)
+            .await
+            .is_some_and(|task| task.queue.is_some() && is_assigned(&task));
+        if has_woken {
+            tokio::time::sleep(RETRY_DELAY).await;
+            self.stand_in.task_assigned.notify_one();
+        }
+
+        self.task_finished.notify_one();
+    }
+
+    async fn scan_open_tasks(&self) -> StoreResult<BTreeSet<TaskId>> {
+        let store = &self.stand_in.services.core.store;
+        let agent = Some(self.stand_in.agent);
+        let mut task_ids = BTreeSet::new();
+
+        for status in [TaskStatus::Pending, TaskStatus::InProgress] {
+            let filter = TaskFilter {
+                agent,
+                provider: agent,
+                status: Some(status),
+                ..TaskFilter::default()
+            };
+
+            let mut after = None;
+            loop {
+                let request = PageRequest {
+                    limit: TASKS_PER_READ,
+                    after,
+                };
+                let page = store.tasks(filter.clone(), request).await?;
+
+                let assigned = page.items.iter().filter(|task| is_assigned(task));
+                task_ids.extend(assigned.map(|task| task.id));
+                while task_ids.len() > BACKLOG_MAX {
+                    task_ids.pop_last();
+                }
+
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+
+        Ok(task_ids)
+    }
+
+    /// Loads a task, retrying while the store is unavailable. Returns `None` if the task has ended
+    /// or now belongs to another agent.
+    async fn load_open_task(&self, task_id: TaskId) -> Option<Task> {
+        loop {
+            match self.stand_in.services.core.store.task(task_id).await {
+                Ok(task) => {
+                    let is_open = !task.status.is_final() && task.provider == self.stand_in.agent;
+                    return is_open.then_some(task);
+                }
+                Err(StoreError::NotFound) => return None,
+                Err(error) => READ_FAILURES.failed(&error),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns whether every host can run the task. A host with an older library ignores step
+    /// records, and would repeat finished steps. The queue checks this for claimed tasks, but these
+    /// tasks have no claim.
+    async fn can_hosts_run(&self, task: &Task, is_retry: bool) -> bool {
+        let filter = self.stand_in.work_filter();
+        if !filter.may_continue(task) {
+            return false;
+        }
+
+        let may_have_unreadable_records = is_retry && filter.records.is_none();
+        if !may_have_unreadable_records {
+            return true;
+        }
+
+        let record_bytes = self.stand_in.services.core.store.step_bytes(task.id).await;
+        record_bytes.is_ok_and(|bytes| bytes == 0)
+    }
+
+    /// Runs a task until it ends, is cancelled or moves to another node.
+    async fn run_task(&self, task_id: TaskId) {
+        let stand_in = &*self.stand_in;
+        let StandIn { services, key, .. } = stand_in;
+        let running_tasks = &services.running_tasks;
+        let mut task_cancelled = stand_in.task_cancelled.subscribe();
+        // An interruption counts only if no other task could have caused it.
+        let mut interruptions = 0;
+        // Set after an interruption, to limit how many other tasks run alongside the retry.
+        let mut suspect_limit = None;
+
+        loop {
+            while !running_tasks.try_set_suspect_limit(task_id, key, suspect_limit) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+
+            let Some(task) = self.load_open_task(task_id).await.filter(is_assigned) else {
+                return;
+            };
+            let is_retry = suspect_limit.is_some() || task.status == TaskStatus::InProgress;
+            if !self.can_hosts_run(&task, is_retry).await {
+                // A host with an older library is still connected. The next scan retries the task.
+                return tokio::time::sleep(OLDER_HOST_DELAY).await;
+            }
+
+            let until_cancelled = async {
+                loop {
+                    // A stand-in that has ended receives no events, so it polls more often.
+                    let pause = if stand_in.ended.is_cancelled() {
+                        4 * RETRY_DELAY
+                    } else {
+                        POLL_INTERVAL
+                    };
+                    let _ = tokio::time::timeout(pause, task_cancelled.changed()).await;
+                    if self.load_open_task(task_id).await.is_none() {
+                        return;
+                    }
+                }
+            };
+            let attempt = async {
+                let task = services
+                    .core
+                    .tasks
+                    .assignments
+                    .with_outcome(Cow::Borrowed(&task))
+                    .await?;
+                stand_in.run_attempt(&task, is_retry, None).await
+            };
+            let result = tokio::select! {
+                result = Box::pin(attempt) => result,
+                () = until_cancelled => return,
+            };
+
+            match result {
+                Ok(Ok(outcome)) => return self.finish(task_id, outcome).await,
+                Ok(Err(Failure::Moved)) => return,
+                Ok(Err(Failure::NotRun)) if stand_in.ended.is_cancelled() => return,
+                Ok(Err(Failure::NotRun)) => {}
+                Err(refusal) if !refusal.code.retryable() => {
+                    return self.finish(task_id, rejected_outcome(&refusal)).await;
+                }
+                // The node could not store a chunk, which is not the task's fault.
+                Err(_) => {}
+                Ok(Err(_)) => {
+                    let other_tasks = running_tasks.load(key).others(suspect_limit);
+                    suspect_limit = Some(limit_after(other_tasks));
+                    if other_tasks == 0 {
+                        interruptions += 1;
+                    }
+                }
+            }
+
+            if interruptions == ATTEMPTS_MAX {
+                let message = format!(
+                    "the agent was interrupted {ATTEMPTS_MAX} times while it worked on this task"
+                );
+                return self
+                    .finish(task_id, failed_outcome("interrupted", &message))
+                    .await;
+            }
+
+            // The mark is cleared only after the pause, so that all tasks that were interrupted
+            // together still see each other when they count the other tasks.
+            tokio::time::sleep(RETRY_DELAY).await;
+            running_tasks.try_set_suspect_limit(task_id, key, None);
+        }
+    }
+
+    /// Stores a task's outcome, retrying until the task has ended.
+    async fn finish(&self, task_id: TaskId, mut outcome: Ending) {
+        let endings = &self.stand_in.services.core.tasks.endings;
+        let agent = Some(self.stand_in.agent);
+
+        while let Err(refusal) = endings.finish(task_id, outcome.clone(), agent, agent).await {
+            if self.load_open_task(task_id).await.is_none() {
+                return;
+            }
+            if !refusal.code.retryable() {
+                // Usually the output is too large. The task must fail, or it would be run forever.
+                outcome = rejected_outcome(&refusal);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}

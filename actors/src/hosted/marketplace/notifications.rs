@@ -1,0 +1,187 @@
+//! Listens on a hosted agent's Phoenix topics, and forwards the agent's events and messages to its
+//! code.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use muster_protocol::base::ids::MessageId;
+use muster_protocol::base::json::Json;
+use muster_protocol::hosted::event::Event;
+use muster_protocol::realtime::bridge::{self, Reply, ServerMessage};
+use muster_protocol::wire::phoenix::event as phoenix;
+use muster_protocol::wire::topic::{Mount, event, messages_topic};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::json;
+use smol_str::SmolStr;
+use tokio::sync::Notify;
+
+use super::stand_in::{ATTEMPTS_MAX, StandIn};
+use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
+
+/// How many notifications may wait for the agent's code. Further ones stay in the Phoenix socket,
+/// which applies its own rules for slow clients.
+const QUEUED_MAX: usize = 1_000;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The Phoenix `ref` of a join.
+const JOIN_REF: u64 = 1;
+/// The Phoenix `ref` of every other request. Their replies are ignored.
+const PUSH_REF: u64 = 2;
+
+pub(super) struct NotificationForwarder {
+    stand_in: Arc<StandIn>,
+    queue: Mutex<AgentNotificationQueue>,
+    queue_changed: Notify,
+}
+
+#[derive(Default)]
+struct AgentNotificationQueue {
+    notifications: VecDeque<QueuedAgentNotification>,
+    /// The messages that are queued or being handled. Redeliveries of these are ignored.
+    message_ids: HashSet<MessageId>,
+}
+
+enum QueuedAgentNotification {
+    /// An event's name and payload.
+    Event(SmolStr, Json),
+    /// A mailbox message, which is acknowledged once the code has handled it.
+    Message(MessageId, Json),
+    /// A callback to run once all earlier notifications have reached the code.
+    Callback(WhenRead),
+}
+
+impl NotificationForwarder {
+    pub fn new(stand_in: Arc<StandIn>) -> Arc<Self> {
+        Arc::new(Self {
+            stand_in,
+            queue: Mutex::default(),
+            queue_changed: Notify::new(),
+        })
+    }
+
+    /// Opens an in-process Phoenix socket as the agent, and joins a topic on it.
+    pub fn join(self: &Arc<Self>, mount: Mount, topic: &str) -> Option<InnerSocket> {
+        let listener: Weak<Self> = Arc::downgrade(self);
+        let principal = self.stand_in.principal.clone();
+        let socket = InnerSocket::open(&self.stand_in.services.core, mount, principal, listener)?;
+
+        let join = bridge::message(
+            JOIN_REF,
+            JOIN_REF,
+            topic,
+            phoenix::JOIN,
+            &Json::empty_object(),
+        );
+        socket.send(&join).then_some(socket)
+    }
+
+    /// Forwards notifications until the future is dropped. They are forwarded one at a time,
+    /// because each sender's messages must stay in order.
+    pub async fn forward_all(&self, messages_socket: &InnerSocket) {
+        loop {
+            let next = self.queue.lock().notifications.pop_front();
+            match next {
+                None => self.queue_changed.notified().await,
+                Some(QueuedAgentNotification::Callback(callback)) => callback(),
+                Some(QueuedAgentNotification::Event(event, payload)) => {
+                    self.forward(event, payload).await;
+                }
+                Some(QueuedAgentNotification::Message(id, payload)) => {
+                    if self.forward(event::NEW_MESSAGE.into(), payload).await {
+                        let topic = messages_topic(self.stand_in.agent);
+                        let payload = Json::of(&json!({ "message_id": id }));
+                        let ack = bridge::message(
+                            JOIN_REF,
+                            PUSH_REF,
+                            &topic,
+                            event::ACKNOWLEDGE,
+                            &payload,
+                        );
+                        messages_socket.send(&ack);
+                    }
+
+                    self.queue.lock().message_ids.remove(&id);
+                }
+            }
+        }
+    }
+
+    /// Sends one event to the code, with retries. Returns whether the code handled the event
+    /// without throwing an exception.
+    async fn forward(&self, event: SmolStr, payload: Json) -> bool {
+        let StandIn { services, key, .. } = &*self.stand_in;
+        for _ in 0..ATTEMPTS_MAX {
+            let notification = Event::Notice(event.clone(), payload.clone());
+            let response = services.requests.send(key, notification.into()).await;
+            match response.ended().await {
+                Err(failure) if failure.is_retryable() => tokio::time::sleep(RETRY_DELAY).await,
+                result => return result.is_ok(),
+            }
+        }
+
+        false
+    }
+
+    fn enqueue(&self, notification: QueuedAgentNotification) {
+        let mut queue = self.queue.lock();
+        if let QueuedAgentNotification::Message(id, _) = &notification
+            && !queue.message_ids.insert(*id)
+        {
+            return;
+        }
+
+        queue.notifications.push_back(notification);
+        self.queue_changed.notify_one();
+    }
+}
+
+impl Listener for NotificationForwarder {
+    fn has_room(&self) -> bool {
+        self.queue.lock().notifications.len() < QUEUED_MAX
+    }
+
+    fn hear(&self, message: &ServerMessage<'_>) {
+        #[derive(Deserialize)]
+        struct Message {
+            id: MessageId,
+        }
+
+        let stand_in = &self.stand_in;
+        let payload = Json::from_raw(message.payload);
+        match &*message.event {
+            phoenix::REPLY if message.reference != Some(JOIN_REF) => {}
+            // Tasks that were assigned before the join produce no event, so look for them now.
+            phoenix::REPLY if payload.parse::<Reply>().is_ok_and(|reply| reply.is_ok()) => {
+                stand_in.task_assigned.notify_one()
+            }
+            phoenix::REPLY | phoenix::CLOSE | phoenix::ERROR => stand_in.ended.cancel(),
+            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF | event::TASK_OFFERED => {}
+            event::TASK_CREATED => stand_in.task_assigned.notify_one(),
+            event::NEW_MESSAGE if message.is_only_a_hint() => {}
+            event::NEW_MESSAGE if message.topic.starts_with("messages:") => {
+                if let Ok(Message { id }) = payload.parse() {
+                    self.enqueue(QueuedAgentNotification::Message(id, payload));
+                }
+            }
+            name => {
+                match name {
+                    event::HIRING_CREATED => stand_in.task_assigned.notify_one(),
+                    event::HIRING_CANCELLED | event::TASK_CANCELLED => {
+                        stand_in.task_cancelled.send_replace(())
+                    }
+                    _ => {}
+                }
+                self.enqueue(QueuedAgentNotification::Event(name.into(), payload));
+            }
+        }
+    }
+
+    fn when_read(&self, callback: WhenRead) {
+        self.enqueue(QueuedAgentNotification::Callback(callback));
+    }
+
+    fn ended(&self) {
+        self.stand_in.ended.cancel();
+    }
+}

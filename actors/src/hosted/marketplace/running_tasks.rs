@@ -1,0 +1,78 @@
+//! The tasks that hosted agents are running on this node.
+//!
+//! A task that was running when its host was lost is a *suspect*, because it may have caused the
+//! crash. It is retried alongside fewer other tasks, so that the guilty task can be identified. See
+//! [`muster_protocol::tasks::lifecycle::suspects`].
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::hosted::names::Key;
+use muster_protocol::tasks::lifecycle::suspects::Load;
+use parking_lot::Mutex;
+
+#[derive(Default)]
+pub(super) struct RunningTasks(Mutex<HashMap<TaskId, RunningHostedTask>>);
+
+struct RunningHostedTask {
+    /// The instance that runs the task.
+    key: Key,
+    /// Set while the task is retried as a suspect.
+    suspect_limit: Option<u32>,
+}
+
+impl RunningHostedTask {
+    fn new(key: &Key) -> Self {
+        Self {
+            key: key.clone(),
+            suspect_limit: None,
+        }
+    }
+}
+
+impl RunningTasks {
+    pub fn insert(&self, task_id: TaskId, key: &Key) {
+        self.0.lock().insert(task_id, RunningHostedTask::new(key));
+    }
+
+    /// Adds a task, and returns `false` if it is already running.
+    pub fn try_insert(&self, task_id: TaskId, key: &Key) -> bool {
+        match self.0.lock().entry(task_id) {
+            Entry::Vacant(entry) => {
+                entry.insert(RunningHostedTask::new(key));
+                true
+            }
+            Entry::Occupied(_) => false,
+        }
+    }
+
+    pub fn remove(&self, task_id: TaskId) {
+        self.0.lock().remove(&task_id);
+    }
+
+    pub fn has_any_in(&self, key: &Key) -> bool {
+        self.0.lock().values().any(|task| task.key == *key)
+    }
+
+    /// Counts the tasks and the suspects that an instance is running.
+    pub fn load(&self, key: &Key) -> Load {
+        load_of(&self.0.lock(), key)
+    }
+
+    /// Marks a task as a running suspect, or clears the mark if `limit` is `None`. Returns `false`
+    /// if the instance is running too much to admit the suspect.
+    pub fn try_set_suspect_limit(&self, task_id: TaskId, key: &Key, limit: Option<u32>) -> bool {
+        let mut tasks = self.0.lock();
+        let is_admitted = load_of(&tasks, key).admits(limit);
+        if is_admitted && let Some(task) = tasks.get_mut(&task_id) {
+            task.suspect_limit = limit;
+        }
+        is_admitted
+    }
+}
+
+fn load_of(tasks: &HashMap<TaskId, RunningHostedTask>, key: &Key) -> Load {
+    let in_instance = tasks.values().filter(|task| task.key == *key);
+    Load::of(in_instance.map(|task| task.suspect_limit))
+}

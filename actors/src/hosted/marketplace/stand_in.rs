@@ -1,0 +1,237 @@
+//! A stand-in acts as a worker on behalf of one hosted agent. This module runs one attempt of a
+//! task: it sends the task to the agent's code, and appends the code's output to the task's stream.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::hosted::event::Event;
+use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::relay::{Failure, Inquiry, Offer, Part};
+use muster_protocol::limits::Tenant;
+use muster_protocol::queues::matching::WorkFilter;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::record::{Ending, Task};
+use serde_json::json;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::running_tasks::RunningTasks;
+use crate::hosted::handover::Handovers;
+use crate::hosted::offers::Offers;
+use crate::hosted::requests::Requests;
+use crate::services::Core;
+use crate::streams::ack::Ack;
+
+/// How often a task or an event is tried if its host is lost each time. There is a limit because
+/// the work itself may be crashing the host.
+pub(super) const ATTEMPTS_MAX: u32 = 3;
+/// How many of a task's chunks may be waiting for the store.
+const CHUNKS_IN_FLIGHT_MAX: usize = 64;
+
+/// The host sends this instead of a chunk to learn when all earlier chunks are stored.
+const FLUSH_MARKER: &str = r#""flush""#;
+/// The host sends this instead of a chunk after it has suspended or failed the task over REST.
+const RELEASED_MARKER: &str = r#""released""#;
+
+/// Resolves to the chunk's sequence number once the chunk is stored.
+type PendingChunkAck = oneshot::Receiver<Result<u64, Refusal>>;
+
+/// The parts of the node that all stand-ins share.
+pub(super) struct StandInServices {
+    pub core: Arc<Core>,
+    pub offers: Arc<Offers>,
+    pub handovers: Arc<Handovers>,
+    pub requests: Arc<Requests>,
+    /// The table is shared because a task can outlive its stand-in, which ends with the last host.
+    pub running_tasks: RunningTasks,
+}
+
+pub(super) struct StandIn {
+    pub services: Arc<StandInServices>,
+    pub agent: AgentId,
+    pub principal: Principal,
+    /// The instance that handles the agent's tasks and events.
+    pub key: Key,
+    pub ended: CancellationToken,
+    /// Notified when a task may have been assigned to the agent.
+    pub task_assigned: Notify,
+    /// Changes when one of the agent's tasks may have been cancelled.
+    pub task_cancelled: watch::Sender<()>,
+}
+
+impl StandIn {
+    pub fn new(services: Arc<StandInServices>, offer: &Offer, key: Key) -> Self {
+        // The principal needs no expiry. The host's connection ends with its credential, and the
+        // stand-in ends with the host.
+        let principal = Principal {
+            credential: offer.credential,
+            kind: CredentialKind::AgentKey,
+            agent: Some(offer.agent),
+            user: None,
+            scopes: Scopes::ALL,
+            expires_at: None,
+            as_of: services.core.connections.ends(),
+            address: None,
+            tenant: offer.user.map_or(Tenant::Agent(offer.agent), Tenant::User),
+        };
+
+        Self {
+            services,
+            agent: offer.agent,
+            principal,
+            key,
+            ended: CancellationToken::new(),
+            task_assigned: Notify::new(),
+            task_cancelled: watch::Sender::new(()),
+        }
+    }
+
+    /// Returns how many tasks the instance may run at once. This is half of its limit on events in
+    /// progress, which leaves the other half to its clients, timers and notifications.
+    pub fn concurrent_tasks_max(&self) -> usize {
+        self.services
+            .core
+            .limits
+            .hosted_events_per_instance_max
+            .div_ceil(2)
+    }
+
+    /// Describes the tasks that the agent's code can run. The instance may start on any host of its
+    /// class, so it supports step records (the saved progress of a task) only if all hosts do.
+    pub fn work_filter(&self) -> WorkFilter {
+        let all_hosts_read_records = self
+            .services
+            .offers
+            .all()
+            .into_iter()
+            .filter(|offer| offer.agent == self.agent)
+            .flat_map(|offer| offer.classes)
+            .filter(|class| class.class == self.key.class)
+            .all(|class| class.records);
+
+        WorkFilter {
+            records: all_hosts_read_records.then(Default::default),
+            ..WorkFilter::default()
+        }
+    }
+
+    /// Runs a task once. The inner result is the task's outcome, or a failure after which the task
+    /// can be retried.
+    ///
+    /// # Errors
+    /// Fails if one of the task's chunks is rejected.
+    pub async fn run_attempt(
+        &self,
+        task: &Task,
+        is_retry: bool,
+        attempt: Option<u32>,
+    ) -> Result<Result<Ending, Failure>, Refusal> {
+        let request = Inquiry {
+            event: Event::Task(Json::of(&task.view())),
+            props: None,
+            again: is_retry,
+        };
+
+        // The request does not follow the instance to another node, which has its own stand-in.
+        let this_node = self.services.core.cluster.me().clone();
+        let mut response = self
+            .services
+            .requests
+            .send_to(this_node, &self.key, request);
+
+        let mut pending_acks = VecDeque::new();
+        let mut output = Json::null();
+        let result = loop {
+            match response.next().await {
+                Part::Chunk(chunk) if chunk.as_str() == RELEASED_MARKER => {
+                    break Err(Failure::Moved);
+                }
+                Part::Chunk(chunk) if chunk.as_str() == FLUSH_MARKER => {
+                    wait_for_all_acks(&mut pending_acks).await?;
+                    response.confirm_flush();
+                }
+                Part::Chunk(chunk) => {
+                    pending_acks.extend(self.emit_chunk(task.id, attempt, &chunk).await?)
+                }
+                Part::Value(value) => output = value,
+                Part::Head(_) | Part::Body(_) => {}
+                Part::End => break Ok(Ending::completed(output)),
+                Part::Failed(failure, _) if failure.is_retryable() => break Err(failure),
+                Part::Failed(_, message) => break Ok(failed_outcome("failed", &message)),
+            }
+
+            if pending_acks.len() >= CHUNKS_IN_FLIGHT_MAX
+                && let Some(oldest) = pending_acks.pop_front()
+            {
+                wait_for_ack(oldest).await?;
+            }
+        };
+
+        wait_for_all_acks(&mut pending_acks).await?;
+        Ok(result)
+    }
+
+    /// Appends a chunk to the task's stream as soon as the rate limits allow. Returns `None` if the
+    /// chunk has already been acknowledged.
+    async fn emit_chunk(
+        &self,
+        task_id: TaskId,
+        attempt: Option<u32>,
+        chunk: &Json,
+    ) -> Result<Option<PendingChunkAck>, Refusal> {
+        let core = &self.services.core;
+        loop {
+            let now_ms = core.environment.monotonic_ms();
+            let wait_ms = core.streams.chunk_wait_ms(&self.principal, task_id, now_ms);
+            if wait_ms == 0 {
+                let (ack, mut pending_ack) = Ack::request(now_ms);
+                let chunk = ChunkRequest {
+                    attempt,
+                    ..read_object(chunk.as_str())?
+                };
+                core.streams
+                    .emit(&self.principal, task_id, chunk, None, ack)
+                    .await;
+
+                match pending_ack.try_recv() {
+                    Err(_) => return Ok(Some(pending_ack)),
+                    Ok(Err(refusal))
+                        if matches!(
+                            refusal.code,
+                            ErrorCode::RateLimited | ErrorCode::Overloaded
+                        ) => {}
+                    Ok(result) => return result.map(|_| None),
+                }
+            }
+
+            tokio::time::sleep(Duration::from_millis(wait_ms.max(1))).await;
+        }
+    }
+}
+
+pub(super) fn failed_outcome(error_type: &str, message: &str) -> Ending {
+    Ending::failed(Json::of(&json!({ "type": error_type, "message": message })))
+}
+
+/// Returns the outcome of a task whose output the server has rejected.
+pub(super) fn rejected_outcome(refusal: &Refusal) -> Ending {
+    failed_outcome(refusal.code.reason(), refusal.sentence())
+}
+
+async fn wait_for_ack(pending_ack: PendingChunkAck) -> Result<u64, Refusal> {
+    pending_ack
+        .await
+        .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
+}
+
+async fn wait_for_all_acks(pending_acks: &mut VecDeque<PendingChunkAck>) -> Result<(), Refusal> {
+    while let Some(oldest) = pending_acks.pop_front() {
+        wait_for_ack(oldest).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,199 @@
+//! Delivers messages to group members that subscribe with `slots`, a limit on the number of
+//! messages that they process at once.
+//!
+//! Such a group's messages go through a work queue, and each member is a worker on that queue. A
+//! message is therefore stored until the member acknowledges it, and is redelivered to another
+//! member if the first member is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::idempotency::id_of;
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::realtime::frame::{Message, add_delivery};
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::realtime::request::Delivery;
+use muster_protocol::tasks::lifecycle::event::{Act, Event};
+use muster_protocol::tasks::lifecycle::job::{Job, Subject};
+use muster_protocol::tasks::record::terms::Lane;
+use muster_protocol::wire::websocket::encoder;
+use smol_str::SmolStr;
+
+use super::socket::{PeerHandle, PeerSocket};
+use crate::egress::{Class, Outcome};
+use crate::queues::{Answered, Caller, Queues, WorkSource, WorkerEvent, WorkerHandle};
+use crate::runtime::reply::Reply;
+use crate::runtime::span;
+
+/// How often an idle member marks its group as in use, so that the group does not expire.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
+/// How often a blocked delivery checks whether its connection is still open.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The parts of a subscription request that a group worker needs.
+pub(super) struct GroupSubscription {
+    pub channel: SmolStr,
+    pub group: String,
+    /// The channel name to use in frames.
+    pub label: SmolStr,
+    pub with_metadata: bool,
+}
+
+/// A member's registration as a worker on its group's queue. Dropping it unregisters the worker.
+pub(super) struct GroupWorker {
+    worker: WorkerHandle,
+    /// The group's queue.
+    lane: Lane,
+}
+
+impl GroupWorker {
+    /// Registers a connection with a group's queue. It receives nothing until its slots are set.
+    pub async fn register(
+        queues: &Arc<Queues>,
+        peer: &Arc<dyn PeerHandle>,
+        subscription: GroupSubscription,
+    ) -> Result<Self, Problem> {
+        let app = peer.socket().app();
+        let lane = queues
+            .groups
+            .use_group(app, &subscription.channel, &subscription.group)
+            .await?;
+        let (worker, mut events) = queues.workers.register(worker_id(peer.socket()));
+
+        let queues = queues.clone();
+        let peer = peer.clone();
+        span::spawn(async move {
+            loop {
+                match tokio::time::timeout(KEEPALIVE_INTERVAL, events.recv()).await {
+                    Ok(Some(WorkerEvent::Assigned(job))) => {
+                        deliver(peer.socket(), &subscription, &job).await;
+                    }
+                    Ok(None) => return,
+                    Ok(Some(WorkerEvent::Revoked(..))) | Err(_) => {}
+                }
+
+                // If this fails, the next iteration tries again.
+                let _ = queues
+                    .groups
+                    .use_group(app, &subscription.channel, &subscription.group)
+                    .await;
+            }
+        });
+        Ok(Self { worker, lane })
+    }
+
+    pub fn set_slots(&self, slots: usize) {
+        self.worker
+            .set_slots(slots, WorkSource::of_group(self.lane));
+    }
+
+    pub fn identity(&self) -> GroupWorkerIdentity {
+        GroupWorkerIdentity {
+            caller: self.worker.caller(),
+            lane: self.lane,
+        }
+    }
+}
+
+/// Returns the id under which a peer claims messages. It is the same for all of the peer's
+/// connections, so the peer can acknowledge a message after reconnecting.
+fn worker_id(socket: &PeerSocket) -> AgentId {
+    AgentId::from_bytes(id_of(&[
+        socket.app().as_bytes(),
+        socket.grant.peer.as_bytes(),
+    ]))
+}
+
+async fn deliver(socket: &PeerSocket, subscription: &GroupSubscription, job: &Job) {
+    let Subject::Message(message) = &job.subject else {
+        return;
+    };
+    let Some(message) = Message::read(message) else {
+        return;
+    };
+
+    let mut frame = Vec::new();
+    message.write_frame(&mut frame, &subscription.label, subscription.with_metadata);
+    add_delivery(
+        &mut frame,
+        Delivery {
+            id: job.id,
+            attempt: job.work.attempt,
+        },
+    );
+
+    let frame = [encoder::text(&frame)];
+    while socket.sink.write(Class::Stream, &frame) == Outcome::Full && socket.is_open() {
+        let _ = tokio::time::timeout(WRITE_RETRY_INTERVAL, socket.sink.drained()).await;
+    }
+    socket.context.metrics.delivered.inc();
+}
+
+/// Identifies a [`GroupWorker`] in requests to its queue.
+#[derive(Clone, Copy)]
+pub(super) struct GroupWorkerIdentity {
+    caller: Caller,
+    lane: Lane,
+}
+
+/// Applies a connection's `done`, `release` and `renew` frames to the messages that it has claimed.
+pub(super) struct DeliveryClaims<'a> {
+    pub queues: &'a Arc<Queues>,
+    /// The connection's group workers.
+    pub workers: Vec<GroupWorkerIdentity>,
+}
+
+impl DeliveryClaims<'_> {
+    /// Renews the claim on a delivery, and returns the worker that owns the claim. Returns `None`
+    /// if no worker of this connection does.
+    pub fn renew(&self, Delivery { id, attempt }: Delivery) -> Option<Caller> {
+        self.workers
+            .iter()
+            .map(|worker| worker.caller)
+            .find(|caller| self.queues.calls.renew_in_memory(*caller, id, None) == Some(attempt))
+    }
+
+    /// Completes, releases or renews a delivery, and replies to the request.
+    pub fn apply(
+        self,
+        peer: Arc<dyn PeerHandle>,
+        delivery: Delivery,
+        action: Act,
+        request_id: Option<&str>,
+    ) {
+        let Delivery { id, attempt } = delivery;
+        let claim_owner = self.renew(delivery);
+        if claim_owner.is_some() && !action.ends_claim() {
+            return peer.socket().acknowledge(request_id);
+        }
+
+        let caller = claim_owner.unwrap_or_else(|| worker_id(peer.socket()).into());
+        let event = Event::Call(caller.into(), Some(attempt), action);
+
+        let queues = self.queues.clone();
+        let workers = self.workers;
+        let request_id = request_id.map(Box::<str>::from);
+        let reply = Reply::<Answered>::new(move |result| match result {
+            Ok((job, _)) => {
+                // If the message is still claimed, the peer has renewed a claim from one of its
+                // earlier connections. The claim moves to this connection.
+                if job.work.held().is_some()
+                    && let Some(worker) = workers.iter().find(|worker| worker.lane == job.lane)
+                {
+                    let take_over = Event::Call(worker.caller.into(), Some(attempt), Act::Hold);
+                    queues.calls.submit_now(id, take_over, Reply::NOBODY);
+                }
+
+                peer.socket().acknowledge(request_id.as_deref());
+            }
+            Err(Refusal { code, .. }) if code.retryable() => peer
+                .socket()
+                .refuse(Problem::BackendError, request_id.as_deref()),
+            Err(_) => peer
+                .socket()
+                .refuse(Problem::ClaimLost, request_id.as_deref()),
+        });
+        self.queues.calls.submit_now(id, event, reply);
+    }
+}

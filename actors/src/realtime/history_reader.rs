@@ -1,0 +1,80 @@
+//! Reads the stored messages of a channel that has history enabled. A channel numbers its messages
+//! with consecutive sequence numbers (seqs).
+
+use muster_protocol::base::ids::AppId;
+use muster_protocol::base::json::Json;
+use muster_protocol::realtime::frame::{Message, with_kept};
+use muster_protocol::realtime::log::{ChannelId, channel_id};
+use muster_protocol::realtime::namespace::{Retention, Start};
+
+use super::replay::replay_start;
+use crate::context::Context;
+use crate::ports::store::{ChannelSpan, StoreResult};
+
+/// The most messages that one read from the store returns.
+const PAGE_MESSAGES_MAX: usize = 1_000;
+const PAGE_BYTES_MAX: usize = 256 * 1024;
+
+/// Reads the stored messages of one channel.
+pub struct History<'a> {
+    context: &'a Context,
+    name: &'a str,
+    id: ChannelId,
+}
+
+impl<'a> History<'a> {
+    #[must_use]
+    pub fn of(context: &'a Context, app: AppId, name: &'a str) -> Self {
+        Self {
+            context,
+            name,
+            id: channel_id(app, name),
+        }
+    }
+
+    /// Returns the range of seqs that the channel still has in the store.
+    pub(super) async fn span(&self, retention: Retention) -> StoreResult<ChannelSpan> {
+        self.context
+            .store
+            .channel_span(self.id, retention, self.context.environment.now())
+            .await
+    }
+
+    /// Reads one page of the messages with `after < seq <= up_to`, in order. They are encoded in
+    /// the same way as live messages.
+    pub(super) async fn read(&self, after: u64, up_to: u64) -> StoreResult<Vec<(u64, Json)>> {
+        let store = &self.context.store;
+        let page = store
+            .channel_messages(self.id, after, up_to, PAGE_MESSAGES_MAX, PAGE_BYTES_MAX)
+            .await?;
+        Ok(page
+            .into_iter()
+            .map(|(stamp, message)| (stamp.seq, with_kept(&message, &stamp, None)))
+            .collect())
+    }
+
+    /// Returns up to `limit` messages starting at `from`, and the channel's last seq. Each message
+    /// is returned with its seq, as the frame that a subscriber would receive.
+    pub async fn list(
+        &self,
+        retention: Retention,
+        from: Start,
+        limit: usize,
+    ) -> StoreResult<(Vec<(u64, Json)>, u64)> {
+        let span = self.span(retention).await?;
+        let (after, _) = replay_start(Some(from), span.last, span);
+        let messages = self.read(after, span.last).await?;
+
+        let to_frame = |(seq, to_frame): (u64, Json)| {
+            let mut text = Vec::new();
+            Message::read(&to_frame)?.write_frame(&mut text, self.name, true);
+            Some((seq, Json::from_trusted_bytes(text.into())))
+        };
+        let frames = messages
+            .into_iter()
+            .take(limit)
+            .filter_map(to_frame)
+            .collect();
+        Ok((frames, span.last))
+    }
+}

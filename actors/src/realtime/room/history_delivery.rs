@@ -1,0 +1,256 @@
+//! Delivers the messages of a channel with history. Each subscriber gets every message once and in
+//! the order of its sequence number (seq), whichever node accepted the message. Messages that this
+//! node or a returning subscriber has missed are read from the store.
+
+use bytes::Bytes;
+use muster_protocol::realtime::frame::Message;
+use muster_protocol::realtime::namespace::{Retention, Start};
+use muster_protocol::wire::websocket::CloseCode;
+
+use super::{Inner, Room};
+use crate::egress::{Class, Outcome};
+use crate::ports::store::{ChannelSpan, StoreResult};
+use crate::realtime::history_reader::History;
+use crate::realtime::member::Member;
+use crate::realtime::replay::{ChannelPosition, GAP_WAIT, RETRY_DELAY, Replay, replay_start};
+use crate::runtime::span;
+
+impl Room {
+    pub fn history(&self) -> History<'_> {
+        History::of(&self.rooms.context, self.app, &self.channel)
+    }
+
+    /// Starts ordered delivery if necessary, and catches this node up with the store. Returns the
+    /// range of seqs that are stored.
+    pub async fn sync_with_store(&self, retention: Retention) -> StoreResult<ChannelSpan> {
+        // Messages that arrive during the read wait in the reorder buffer.
+        self.inner.lock().order.get_or_insert_default();
+        let stored_range = self.history().span(retention).await?;
+
+        {
+            let mut state = self.inner.lock();
+            let Inner { members, order, .. } = &mut *state;
+            if let Some(order) = order.as_mut().filter(|order| !order.has_begun()) {
+                let now_ms = self.rooms.context.environment.now().unix_ms();
+                let deliverable = order.begin(stored_range.last, now_ms);
+                self.deliver(members, &deliverable);
+            }
+        }
+
+        // A subscriber that comes from another node may have seen more messages than this node.
+        self.read_up_to(stored_range.last).await?;
+        Ok(stored_range)
+    }
+
+    /// Adds a subscriber, and returns the position to report in the subscription's reply.
+    ///
+    /// `member` is `None` if the client has unsubscribed in the meantime. `stored_range` is `None`
+    /// if the channel has no history.
+    pub fn enter(
+        &self,
+        member: Option<Member>,
+        stored_range: Option<ChannelSpan>,
+        from: Option<Start>,
+    ) -> Option<ChannelPosition> {
+        let mut state = self.inner.lock();
+        let Some(stored_range) = stored_range else {
+            if let Some(member) = member {
+                self.admit(&mut state, member);
+            }
+            return from.is_some().then_some(ChannelPosition {
+                seq: 0,
+                recovered: Some(false),
+            });
+        };
+
+        let position = state
+            .order
+            .as_ref()
+            .map_or(stored_range.last, |order| order.position());
+        let (after, recovered) = replay_start(from, position, stored_range);
+        if let Some(mut member) = member {
+            member.replay(Replay {
+                behind: after,
+                up_to: position,
+            });
+            self.admit(&mut state, member);
+        }
+
+        Some(ChannelPosition {
+            seq: position,
+            recovered,
+        })
+    }
+
+    /// Schedules a replay for an existing subscriber.
+    pub async fn rewind(
+        &self,
+        member_id: u64,
+        retention: Retention,
+        from: Option<Start>,
+    ) -> StoreResult<Option<ChannelPosition>> {
+        let stored_range = self.history().span(retention).await?;
+
+        let mut state = self.inner.lock();
+        let position = state
+            .order
+            .as_ref()
+            .map_or(stored_range.last, |order| order.position());
+        let Some(member) = state.members.get_mut(member_id) else {
+            return Ok(None);
+        };
+
+        let (after, recovered) = replay_start(from, position, stored_range);
+        if from.is_some() {
+            member.replay(Replay {
+                behind: after,
+                up_to: position,
+            });
+        }
+
+        Ok(Some(ChannelPosition {
+            seq: position,
+            recovered,
+        }))
+    }
+
+    /// Reads and delivers the messages that this node has missed, up to and including `up_to`.
+    pub async fn read_up_to(&self, up_to: u64) -> StoreResult<()> {
+        loop {
+            let position = match &self.inner.lock().order {
+                Some(order) if order.has_begun() && order.position() < up_to => order.position(),
+                _ => return Ok(()),
+            };
+            let page = self.history().read(position, up_to).await?;
+
+            let mut state = self.inner.lock();
+            let Inner { members, order, .. } = &mut *state;
+            let Some(order) = order else { return Ok(()) };
+
+            // Seqs that are missing from the store have expired, and are skipped.
+            let mut deliverable = Vec::new();
+            let now_ms = self.rooms.context.environment.now().unix_ms();
+            if page.is_empty() {
+                deliverable.extend(order.skip_to(up_to, now_ms));
+            }
+
+            for (seq, message) in page {
+                deliverable.extend(order.skip_to(seq - 1, now_ms));
+                // The timestamp 0 keeps the buffer from concluding that the numbering restarted.
+                deliverable.extend(order.hear(seq, 0, message, now_ms));
+            }
+            self.deliver(members, &deliverable);
+        }
+    }
+
+    /// Reads missing messages from the store, unless they arrive within `GAP_WAIT`.
+    pub(super) fn fill_gaps(&self) {
+        let Some(room) = self.myself.upgrade() else {
+            return;
+        };
+
+        span::spawn(async move {
+            tokio::time::sleep(GAP_WAIT).await;
+            loop {
+                let gap = {
+                    let mut state = room.inner.lock();
+                    let gap = state.order.as_ref().and_then(|order| order.gap());
+                    state.is_filling = gap.is_some();
+                    gap
+                };
+                let Some((_, up_to)) = gap else { return };
+
+                if let Err(error) = room.read_up_to(up_to).await {
+                    tracing::warn!(%error, "cannot read a channel's messages, so their delivery is delayed");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        });
+    }
+
+    /// Sends a subscriber the stored messages that it lacks, and then its buffered live messages.
+    pub(super) fn replay(&self, member_id: u64) {
+        let Some(room) = self.myself.upgrade() else {
+            return;
+        };
+
+        span::spawn(async move {
+            let is_claimed = room
+                .inner
+                .lock()
+                .members
+                .get_mut(member_id)
+                .is_some_and(Member::begin_reading);
+            if !is_claimed {
+                return;
+            }
+
+            let history = room.history();
+            loop {
+                let (sink, range) = {
+                    let mut state = room.inner.lock();
+                    let Some(member) = state.members.get_mut(member_id) else {
+                        return;
+                    };
+                    match member.missing() {
+                        Some(range) => (member.sink.clone(), range),
+                        None => return member.go_live(),
+                    }
+                };
+
+                let page = match history.read(range.behind, range.up_to).await {
+                    Ok(page) => page,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot read a channel's history");
+                        return sink.close(
+                            CloseCode::Disconnected,
+                            "the store is unavailable. Retry later",
+                        );
+                    }
+                };
+
+                let last_seq = page.last().map_or(range.up_to, |(seq, _)| *seq);
+                let frames = {
+                    let mut state = room.inner.lock();
+                    let Some(member) = state.members.get_mut(member_id) else {
+                        return;
+                    };
+                    let messages: Vec<_> = page
+                        .iter()
+                        .filter_map(|(_, message)| Message::read(message))
+                        .collect();
+                    room.encode_for(member, &messages)
+                };
+
+                loop {
+                    match room.write_replayed(member_id, &frames, last_seq) {
+                        Outcome::Taken => break,
+                        Outcome::Gone => return,
+                        Outcome::Full => sink.drained().await,
+                    }
+                }
+            }
+        });
+    }
+
+    /// Writes frames and advances the replay under one lock, so that the subscriber's position is
+    /// exact whenever it leaves.
+    fn write_replayed(&self, member_id: u64, frames: &Bytes, last_seq: u64) -> Outcome {
+        let mut state = self.inner.lock();
+        let Some(member) = state.members.get_mut(member_id) else {
+            return Outcome::Gone;
+        };
+
+        let outcome = if frames.is_empty() {
+            Outcome::Taken
+        } else {
+            member
+                .sink
+                .write(Class::Stream, std::slice::from_ref(frames))
+        };
+        if outcome == Outcome::Taken {
+            member.advance_replay(last_seq);
+        }
+        outcome
+    }
+}

@@ -1,0 +1,242 @@
+//! The WebSocket of one realtime connection: who is connected, how frames are written to it, and
+//! how fast it may send. It knows nothing about channels, so every other module can use it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_protocol::base::ids::{AgentId, AppId};
+use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
+use muster_protocol::realtime::frame;
+use muster_protocol::realtime::grant::Grant;
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::wire::websocket::{CloseCode, encoder};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::replay::ChannelPosition;
+use crate::context::Context;
+use crate::egress::liveness::PeerLiveness;
+use crate::egress::{Class, Outcome, Sink};
+
+/// How long to wait for a client to confirm that it has read its frames.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many bytes of direct messages may be deferred. Beyond this they are written anyway.
+const DEFERRED_BYTES_MAX: usize = 256 * 1024;
+
+/// A realtime connection, as seen by the code that delivers messages to it.
+pub(super) trait PeerHandle: Send + Sync {
+    fn socket(&self) -> &PeerSocket;
+
+    /// Returns the agent whose credential opened the connection, if any.
+    fn agent(&self) -> Option<AgentId>;
+
+    /// Returns `None` unless the connection receives the channel through a pattern subscription.
+    /// Otherwise, returns whether the messages should include their sender's metadata.
+    fn match_patterns(&self, channel: &str) -> Option<bool>;
+}
+
+pub(super) struct PeerSocket {
+    pub context: Arc<Context>,
+    /// The connection id, which is unique across the cluster and never 0.
+    pub id: u64,
+    /// The peer's identity and permissions.
+    pub grant: Grant,
+    pub sink: Arc<Sink>,
+    pub liveness: PeerLiveness,
+    is_closing: AtomicBool,
+    /// `Some` while a [`DirectMessagePause`] exists.
+    deferred: Mutex<Option<Box<DeferredDirectMessages>>>,
+    frame_rate: Rate,
+    frame_tokens: Mutex<TokenBucket>,
+    /// How many answers to questions are exempt from the rate limit. The connection earns one for
+    /// each question that it is sent.
+    free_replies: AtomicU16,
+}
+
+#[derive(Default)]
+struct DeferredDirectMessages {
+    /// The number of [`DirectMessagePause`] guards.
+    pauses: u32,
+    frames: Vec<Bytes>,
+    bytes: usize,
+}
+
+impl DeferredDirectMessages {
+    fn take_frames(&mut self) -> Vec<Bytes> {
+        self.bytes = 0;
+        std::mem::take(&mut self.frames)
+    }
+}
+
+impl PeerSocket {
+    pub fn new(context: Arc<Context>, grant: Grant, sink: Arc<Sink>, frame_rate: Rate) -> Self {
+        let now_ms = context.environment.monotonic_ms();
+        // Messages use the id 0 to mean that no connection sent them.
+        let id = u64::from_be_bytes(context.environment.random()).max(1);
+
+        Self {
+            context,
+            id,
+            grant,
+            sink,
+            liveness: PeerLiveness::new(now_ms),
+            is_closing: AtomicBool::new(false),
+            deferred: Mutex::default(),
+            frame_rate,
+            frame_tokens: Mutex::new(TokenBucket::new(frame_rate, now_ms)),
+            free_replies: AtomicU16::new(0),
+        }
+    }
+
+    pub fn app(&self) -> AppId {
+        self.grant.key.app
+    }
+
+    pub fn is_open(&self) -> bool {
+        !self.is_closing.load(Ordering::Relaxed)
+    }
+
+    /// Makes the connection ignore further frames. Returns `false` if it was already closing.
+    pub fn stop_reading(&self) -> bool {
+        !self.is_closing.swap(true, Ordering::Relaxed)
+    }
+
+    pub fn close(&self, code: CloseCode, reason: &str) {
+        self.is_closing.store(true, Ordering::Relaxed);
+        self.sink.close(code, reason);
+    }
+
+    /// Counts an incoming frame against the rate limit. Returns `false` if the limit is exceeded.
+    pub fn admit_frame(&self, now_ms: u64) -> bool {
+        self.frame_tokens
+            .lock()
+            .take(self.frame_rate, 1, now_ms)
+            .is_ok()
+    }
+
+    /// Exempts one more answer to a question from the rate limit.
+    pub fn grant_free_reply(&self) {
+        // The counter stays at its maximum instead of overflowing.
+        let _ = self
+            .free_replies
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |count| {
+                count.checked_add(1)
+            });
+    }
+
+    /// Uses up one exemption from the rate limit. Returns `false` if there is none.
+    pub fn take_free_reply(&self) -> bool {
+        self.free_replies
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |count| {
+                count.checked_sub(1)
+            })
+            .is_ok()
+    }
+
+    /// Writes a reply or another control frame.
+    pub fn write(&self, text: &[u8]) {
+        self.sink.write(Class::Control, &[encoder::text(text)]);
+    }
+
+    /// Confirms a request. A request without a `requestId` gets no confirmation.
+    pub fn acknowledge(&self, request_id: Option<&str>) {
+        if let Some(request_id) = request_id {
+            self.write(&frame::ack(request_id));
+        }
+    }
+
+    /// Confirms a request, and includes the channel's position if there is one.
+    pub fn acknowledge_at(&self, request_id: Option<&str>, position: Option<ChannelPosition>) {
+        match (request_id, position) {
+            (Some(request_id), Some(ChannelPosition { seq, recovered })) => {
+                self.write(&frame::subscribed(request_id, seq, recovered));
+            }
+            _ => self.acknowledge(request_id),
+        }
+    }
+
+    pub fn refuse(&self, problem: Problem, request_id: Option<&str>) {
+        self.write(&frame::error(problem, request_id));
+    }
+
+    /// Writes a message frame, and closes the connection if its output queue is full.
+    pub fn broadcast(&self, frame: &Bytes) {
+        match self
+            .sink
+            .write(Class::Broadcast, std::slice::from_ref(frame))
+        {
+            Outcome::Taken => {
+                self.context.metrics.delivered.inc();
+            }
+            Outcome::Full => self.close(CloseCode::Overloaded, "the client is reading too slowly"),
+            Outcome::Gone => {}
+        }
+    }
+
+    /// Writes a direct message, or defers it while direct messages are paused.
+    pub fn write_direct(&self, frame: &Bytes) {
+        // Frames are written under the lock, so that nothing overtakes the deferred frames.
+        let mut guard = self.deferred.lock();
+        let Some(deferred) = guard.as_mut() else {
+            return self.broadcast(frame);
+        };
+
+        deferred.bytes += frame.len();
+        deferred.frames.push(frame.clone());
+        if deferred.bytes > DEFERRED_BYTES_MAX {
+            for frame in deferred.take_frames() {
+                self.broadcast(&frame);
+            }
+        }
+    }
+
+    /// Writes a frame about a question, which the peer may then answer outside its rate limit.
+    pub fn write_question(&self, frame: &Bytes) {
+        self.grant_free_reply();
+        self.write_direct(frame);
+    }
+
+    /// Defers direct messages until the returned guard is dropped. The welcome frame must precede
+    /// them, and so must a member list, because clients drop messages from unknown peers.
+    pub fn pause_direct_messages(&self) -> DirectMessagePause<'_> {
+        self.deferred.lock().get_or_insert_default().pauses += 1;
+        DirectMessagePause(self)
+    }
+
+    pub fn discard_deferred_messages(&self) {
+        if let Some(deferred) = self.deferred.lock().as_mut() {
+            deferred.take_frames();
+        }
+    }
+
+    /// Waits until the client has read everything written so far, or until `READ_TIMEOUT`.
+    pub async fn wait_until_read(&self) {
+        let (sender, confirmation) = oneshot::channel();
+        // Sending fails if the wait has already timed out.
+        let confirm = move || sender.send(()).unwrap_or_default();
+        self.liveness.when_read(&self.sink, Box::new(confirm));
+
+        let _ = tokio::time::timeout(READ_TIMEOUT, confirmation).await;
+    }
+}
+
+/// Defers a connection's direct messages. They are written when the last guard is dropped.
+pub(super) struct DirectMessagePause<'a>(&'a PeerSocket);
+
+impl Drop for DirectMessagePause<'_> {
+    fn drop(&mut self) {
+        // Frames are written under the lock, so that no new message overtakes them.
+        let mut guard = self.0.deferred.lock();
+        if let Some(deferred) = guard.as_mut() {
+            deferred.pauses -= 1;
+        }
+
+        if let Some(deferred) = guard.take_if(|deferred| deferred.pauses == 0) {
+            for frame in &deferred.frames {
+                self.0.broadcast(frame);
+            }
+        }
+    }
+}

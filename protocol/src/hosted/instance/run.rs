@@ -1,0 +1,214 @@
+//! A run is one stay of an instance on a host (a process that runs the agent's code), from the
+//! choice of the host until the instance stops. This module holds the state of the current run, and
+//! sends frames to its host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Placement;
+use super::effects::InstanceEffects;
+use super::queue::Waiting;
+use super::unapplied_frames::UnappliedFrames;
+use crate::base::json::Json;
+use crate::hosted::event::Event;
+use crate::hosted::frame::{Access, Class, HostRequest, InstanceFrame, StopReason, ToHost};
+use crate::hosted::relay::{HostOrder, Relayed};
+use crate::hosted::storage::{Command, Job};
+use crate::hosted::timer::Timer;
+
+/// When an instance has to move, new events are held back for this long, so that short handlers can
+/// finish. Dispatching then resumes, because one long response must not block all other events,
+/// including the message that would cancel it.
+const HOLD_BACK_MS: u64 = 1_000;
+/// How long an instance that has to move waits to become idle.
+const IDLE_TIMEOUT_MS: u64 = 30_000;
+/// How long running handlers may take after the host has been told to stop the instance.
+const STOP_TIMEOUT_MS: u64 = 10_000;
+/// The extra time that the host has to confirm the stop.
+const STOP_CONFIRMATION_MS: u64 = 5_000;
+/// The longest time that an instance takes to leave a node or a host.
+pub(super) const MOVE_DURATION_MAX_MS: u64 =
+    IDLE_TIMEOUT_MS + STOP_TIMEOUT_MS + STOP_CONFIRMATION_MS;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum HostedRunPhase {
+    /// The instance is asleep, or its data is being loaded from the store.
+    #[default]
+    NotStarted,
+    /// The agent's `onStart` handler is running.
+    Starting,
+    Running,
+    /// The host must confirm the stop by the deadline.
+    Stopping {
+        deadline_ms: u64,
+    },
+    /// The host is lost. The frames that it had already sent are waiting for the store, and will
+    /// still be applied.
+    HostLost,
+}
+
+/// The current run. While the instance is asleep, every field has its default value.
+#[derive(Debug, Default)]
+pub(super) struct HostedRun {
+    pub placement: Option<Box<Placement>>,
+    pub phase: HostedRunPhase,
+    /// The store accepts this run's writes only while no run with a higher epoch has started. It is
+    /// 0 until the instance is claimed.
+    pub epoch: u64,
+    /// The committed state, which is the state that clients see.
+    pub state: Option<Json>,
+    /// The events that the host is handling, by event id.
+    pub in_flight: BTreeMap<u64, Waiting>,
+    /// The events in `in_flight` whose response has begun. A response can stream for hours, so
+    /// these do not count against the limit on events in progress.
+    pub streaming: BTreeSet<u64>,
+    pub last_event_id: u64,
+    pub unapplied: UnappliedFrames,
+    /// The bytes that were received from the host and not yet acknowledged to the host's node.
+    pub unacknowledged_bytes: usize,
+    /// The number of calls to other agents that are in progress.
+    pub calls_in_progress: usize,
+    pub is_host_full: bool,
+    pub is_host_draining: bool,
+    /// When the instance began to wait for an idle moment in which to move.
+    pub moving_since_ms: Option<u64>,
+    pub is_deleted: bool,
+}
+
+impl HostedRun {
+    /// Returns the run's id, or 0 while the instance is asleep. No run has the id 0.
+    pub fn id(&self) -> u64 {
+        self.placement
+            .as_ref()
+            .map_or(0, |placement| placement.start)
+    }
+
+    pub const fn is_placed(&self) -> bool {
+        self.placement.is_some()
+    }
+
+    /// Returns the class as the current host declares it.
+    pub fn class(&self) -> Option<&Class> {
+        self.placement.as_ref().map(|placement| &placement.class)
+    }
+
+    /// Returns whether the code handles the client SDK's frames itself.
+    pub fn is_raw(&self) -> bool {
+        self.class().is_some_and(|class| class.raw)
+    }
+
+    pub fn needs_credential(&self) -> bool {
+        self.class()
+            .is_some_and(|class| class.access == Access::Credential)
+    }
+
+    pub fn running_timer(&self) -> Option<&Timer> {
+        self.in_flight
+            .values()
+            .find_map(|queued| match &queued.event {
+                Event::Timer(firing) => Some(&firing.timer),
+                _ => None,
+            })
+    }
+
+    /// Sends a command to the host's node. Does nothing while the instance is asleep.
+    pub fn send_command(&self, command: HostOrder, effects: &mut InstanceEffects) {
+        if let Some(placement) = &self.placement {
+            let message = Relayed::Host(placement.session.clone(), placement.start, command);
+            effects.send(placement.node.clone(), message);
+        }
+    }
+
+    pub fn send_frame(&self, frame: &ToHost<'_>, effects: &mut InstanceEffects) {
+        self.send_command(HostOrder::Tell(frame.text()), effects);
+    }
+
+    /// Tells the host that nobody is waiting for an event's output any more.
+    pub fn cancel_event(&self, event_id: u64, effects: &mut InstanceEffects) {
+        self.send_frame(
+            &ToHost::Cancel {
+                i: self.id(),
+                n: event_id,
+            },
+            effects,
+        );
+    }
+
+    /// Asks the host to stop the instance once its running handlers have finished.
+    pub fn stop(&mut self, reason: StopReason, now_ms: u64, effects: &mut InstanceEffects) {
+        let deadline_ms = now_ms + STOP_TIMEOUT_MS + STOP_CONFIRMATION_MS;
+        self.phase = HostedRunPhase::Stopping { deadline_ms };
+        self.send_frame(
+            &ToHost::Stop {
+                i: self.id(),
+                why: reason,
+                ms: STOP_TIMEOUT_MS,
+            },
+            effects,
+        );
+    }
+
+    /// Tells the host to stop the instance without waiting for its handlers.
+    pub fn stop_immediately(&self, effects: &mut InstanceEffects) {
+        self.send_frame(
+            &ToHost::Stop {
+                i: self.id(),
+                why: StopReason::Moved,
+                ms: 0,
+            },
+            effects,
+        );
+    }
+
+    /// Stops an instance that has to move, if it is idle or has waited too long to become idle.
+    pub fn stop_when_idle(
+        &mut self,
+        reason: StopReason,
+        now_ms: u64,
+        effects: &mut InstanceEffects,
+    ) {
+        let since_ms = *self.moving_since_ms.get_or_insert(now_ms);
+        let is_idle = self.phase == HostedRunPhase::Running && self.in_flight.is_empty();
+        if is_idle || now_ms >= since_ms + IDLE_TIMEOUT_MS {
+            self.stop(reason, now_ms, effects);
+        }
+    }
+
+    /// Returns whether new events must wait, because the instance is about to move.
+    pub fn is_holding_back(&self, now_ms: u64) -> bool {
+        self.moving_since_ms
+            .is_some_and(|since_ms| now_ms < since_ms + HOLD_BACK_MS)
+    }
+
+    /// Returns the next deadline in the process of stopping, if that has begun.
+    pub fn stop_due_ms(&self, now_ms: u64) -> Option<u64> {
+        match self.phase {
+            HostedRunPhase::Stopping { deadline_ms } => Some(deadline_ms),
+            HostedRunPhase::Starting | HostedRunPhase::Running => {
+                let wait_ms = if self.is_holding_back(now_ms) {
+                    HOLD_BACK_MS
+                } else {
+                    IDLE_TIMEOUT_MS
+                };
+                self.moving_since_ms.map(|since_ms| since_ms + wait_ms)
+            }
+            HostedRunPhase::NotStarted | HostedRunPhase::HostLost => None,
+        }
+    }
+
+    /// Returns the store operation that the first unapplied frame is waiting for.
+    pub fn next_store_operation(&mut self) -> Job {
+        let Some(InstanceFrame::Ask(_, HostRequest::Store(command))) = self.unapplied.front()
+        else {
+            return Job::Save(self.epoch, self.unapplied.begin_save());
+        };
+
+        // A one-off timer may schedule itself again while it runs. The store must not mistake the
+        // new timer for a duplicate of the running timer, which is about to be deleted.
+        let mut command = command.clone();
+        if let Command::Schedule(request) = &mut command {
+            let one_off_timer = self.running_timer().filter(|timer| !timer.is_recurring());
+            request.ending = one_off_timer.map(|timer| timer.id.clone());
+        }
+        Job::Command(self.epoch, command)
+    }
+}

@@ -1,0 +1,78 @@
+//! Tracks an instance's use of the store. Only one operation runs at a time, which keeps the
+//! instance's writes in order.
+
+use super::Effect;
+use super::effects::InstanceEffects;
+use crate::hosted::storage::Job;
+
+/// An instance must verify its state against the store when another node may have run it in the
+/// meantime. No events are sent to the host until that is done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum StateVerification {
+    #[default]
+    NotNeeded,
+    Needed,
+    Reading,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct InstanceStoreAccess {
+    is_busy: bool,
+    verification: StateVerification,
+    /// The epoch of a run that stored no state. Claiming the instance created a row, which must be
+    /// deleted if it is still empty.
+    pub cleanup_epoch: Option<u64>,
+}
+
+impl InstanceStoreAccess {
+    pub const fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    pub fn begin(&mut self, operation: Job, effects: &mut InstanceEffects) {
+        self.is_busy = true;
+        effects.push(Effect::Store(operation));
+    }
+
+    pub const fn record_finished(&mut self) {
+        self.is_busy = false;
+    }
+
+    pub fn is_verified(&self) -> bool {
+        self.verification == StateVerification::NotNeeded
+    }
+
+    /// Requires a new read, even if a read is already in progress.
+    pub const fn require_verification(&mut self) {
+        self.verification = StateVerification::Needed;
+    }
+
+    pub const fn cancel_verification(&mut self) {
+        self.verification = StateVerification::NotNeeded;
+    }
+
+    /// Starts reading the instance's epoch and state, if that is needed and the store is free.
+    pub fn begin_verification(&mut self, effects: &mut InstanceEffects) {
+        if self.verification == StateVerification::Needed && !self.is_busy {
+            self.verification = StateVerification::Reading;
+            self.begin(Job::Read, effects);
+        }
+    }
+
+    /// Records that the read has finished. Returns `false` if its result is already out of date,
+    /// for example because a client that has seen a newer state joined during the read.
+    pub fn finish_verification(&mut self) -> bool {
+        let is_current = self.verification == StateVerification::Reading;
+        if is_current {
+            self.verification = StateVerification::NotNeeded;
+        }
+        is_current
+    }
+
+    /// Schedules the read again if it was the operation that has just failed.
+    pub fn retry_verification(&mut self) {
+        if self.verification == StateVerification::Reading {
+            self.verification = StateVerification::Needed;
+        }
+    }
+}
