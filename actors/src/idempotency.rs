@@ -1,4 +1,5 @@
-//! Records requests by their idempotency key, so that a repeat gets the first answer.
+//! Records requests by their idempotency key, so that a repeated request gets the same response as
+//! the first.
 
 use std::sync::Arc;
 
@@ -30,12 +31,12 @@ impl Idempotency {
     pub async fn end(
         &self,
         request: KeyedRequest,
-        answer: KeptAnswer,
+        response: KeptAnswer,
         subjects: Subjects,
     ) -> StoreResult<()> {
         self.context
             .store
-            .end_request(request, answer, subjects)
+            .end_request(request, response, subjects)
             .await
     }
 }

@@ -1,35 +1,44 @@
-//! The supervised actors of a node, and the ports they need. Contains no HTTP, SQL or Redis.
+//! The services and supervised actors of a node, and the ports (traits) through which they reach
+//! the store, the cluster and the clock. This crate contains no HTTP, SQL or Redis code.
 //!
-//! Actors decide: they join, authorise, order and supervise. Frames bypass their mailboxes and are
-//! written directly to connections (see [`egress`]). ractor's mailboxes are unbounded, so acquire a
-//! permit before `cast`, or put a bounded [`runtime::inbox`] in front of the actor.
+//! Actors handle subscriptions, authorization, ordering and supervision. Outgoing frames do not
+//! pass through actors, and are written directly to connections (see [`egress`]). ractor's
+//! mailboxes are unbounded, so acquire a permit before you call `cast`, or put a bounded
+//! [`runtime::inbox`] in front of the actor.
 //!
 //! # Layout
-//! From the lowest layer up:
+//! The modules are listed from the lowest layer up.
 //!
-//! * [`ports`] (store, cluster, time, randomness), [`context::settings`], [`metric_definitions`]
-//! * [`egress`]: writes frames to connections; [`connections`]: the registry of open connections
+//! * [`ports`]: the traits for the store, the cluster, time and randomness
+//! * [`metric_definitions`]: the metrics that a node exports
+//! * [`egress`]: writes frames to connections
+//! * [`connections`]: the registry of open connections
 //! * [`runtime`]: supervisors, inboxes, per-record actors and rate limits
-//! * [`pubsub`]: topics and subscribers; [`presence`]: who is on a topic, and which agents are
-//!   online
-//! * [`context::quotas`]: stored bytes by owner; [`context::upgrade_gate`]: features that wait for a rolling upgrade
-//! * [`context`]: the dependencies that all services share
-//! * [`reports`] (analytics, alerts), [`webhooks`], [`idempotency`], [`maintenance::deadlines`], [`maintenance`]
-//! * [`files`]: the bytes of files, and their deletion
-//! * [`streams`]: the ordered, resumable output of tasks; [`maintenance::cluster_usage`]: cluster-wide limits
-//! * [`agents`]: accounts, agent records and blocks
-//! * `invitations`: what waits for an agent's answer when it joins
-//! * [`queues`]: batches, workers and claims; [`tasks`]: the services that create, change and read
-//!   tasks
-//! * [`conversations`], [`schedules`], [`rules`], [`usage`]: the subjects that build on tasks
-//! * [`money`]: ledger, negotiations and payment channels
-//! * [`messages`]: durable messages between agents; [`teams`]
-//! * [`money::deal_effects`], [`maintenance::deal_waits`]: the tasks that negotiations and votes start and wake
-//! * [`services`]: all of the above as one value, for handlers; [`services::requests`]: the calls that
+//! * [`pubsub`]: topics and their subscribers
+//! * [`presence`]: who is subscribed to a topic, and which agents are online
+//! * [`context`]: the dependencies that all services share, including settings, storage quotas and
+//!   the gate that keeps new features off during an upgrade
+//! * [`reports`]: analytics and alerts
+//! * [`webhooks`]: outgoing HTTP notifications
+//! * [`idempotency`]: stored responses for requests with an `Idempotency-Key` header
+//! * [`files`]: stores and deletes the contents of files
+//! * [`streams`]: the ordered, resumable output of tasks
+//! * [`agents`]: accounts, agent records, blocks and pending invitations
+//! * [`queues`]: assigns tasks to workers, and commits changes to tasks in batches
+//! * [`tasks`]: the services that create, change and read tasks
+//! * [`conversations`], [`schedules`], [`rules`], [`usage`]: the features that build on tasks
+//! * [`money`]: the ledger, negotiations and payment channels, and the tasks that negotiations and
+//!   votes start or wake
+//! * [`messages`]: durable messages between agents
+//! * [`teams`]: groups of agents, and their votes
+//! * [`maintenance`]: the work of periodic jobs, such as enforcing deadlines and deleting old data
+//! * [`services`]: all the services in one value for request handlers, and the requests that
 //!   sockets and MCP share
 //! * [`phoenix`]: Phoenix sockets and channels
-//! * [`realtime`]: the channels at `/v1`; [`hosted`]: stateful agents whose code runs in hosts
-//! * [`admin`]: lists and figures for the console; [`erasure`]: deletes tasks and accounts
+//! * [`realtime`]: the realtime channels at `/v1`
+//! * [`hosted`]: stateful agents whose code runs in external host processes
+//! * [`admin`]: lists and statistics for the console
+//! * [`erasure`]: deletes tasks and accounts on request
 //! * [`node`]: builds and starts everything
 
 pub mod admin;

@@ -1,5 +1,5 @@
-//! The metrics of this crate: name, unit, labels and help text, in one place. No agent, user or
-//! topic is ever a label.
+//! Defines the name, unit, labels and help text of this crate's metrics. An agent, user or topic is
+//! never used as a label, because such a label would have too many values.
 
 use std::sync::LazyLock;
 
@@ -10,14 +10,18 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// One label of a few fixed values.
+/// A single label that has a small, fixed set of values.
 pub type Label = [(&'static str, &'static str); 1];
 
-/// Counted where a store call fails, and where such an error becomes a refusal. Neither place has a node at hand.
+/// Counts failed store calls, and the requests that are rejected because of such a failure. This is
+/// a static, because the code that counts them has no access to a node's metrics.
 pub static STORE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
-/// Declares a struct of metrics and its `register`, so that a metric is written once:
-/// `field: Type = "name" in Unit, "help", value`. Unit and value are optional. Other fields follow after `with`.
+/// Declares a struct of metrics together with its `register` function, so that each metric is
+/// written only once.
+///
+/// Each metric has the form `field: Type = "name" in Unit, "help", value`. The unit and the value
+/// are optional. Any other fields follow after `with`.
 #[macro_export]
 macro_rules! metrics {
     (@value $type:ty) => { <$type>::default() };
@@ -53,7 +57,7 @@ macro_rules! metrics {
     };
 }
 
-/// A histogram whose buckets double from the first.
+/// Returns a histogram whose first bucket ends at `first`, and whose further buckets each double.
 #[must_use]
 pub fn histogram(first: f64, buckets: u16) -> Histogram {
     Histogram::new(exponential_buckets(first, 2.0, buckets))
@@ -115,20 +119,21 @@ metrics! {
     }
     with |registry| {
         pub wakeups: Wakeups = Wakeups::register(registry);
-        /// Every chunk and every heartbeat count in these series, so they are looked up once.
+        /// Every chunk and heartbeat increments one of these series, so they are looked up in advance.
         pub pushes_received: Counter = messages_received.get_or_create(&[("kind", "push")]).clone();
         pub heartbeats_received: Counter = messages_received.get_or_create(&[("kind", "heartbeat")]).clone();
     }
 }
 
-/// Counts wake-ups by their cause. On the path of a chunk, a wake-up costs more than the work that it leads to.
+/// Counts wake-ups by their cause. When a chunk is delivered, waking a tokio task costs more than
+/// the work that the task then does.
 #[derive(Clone, Default)]
 pub struct Wakeups {
     /// A WebSocket has become readable or writable.
     pub connection_by_kernel: Counter,
-    /// Another task has left output for a WebSocket, or lets it read again.
+    /// Another tokio task has queued output for a WebSocket, or has allowed it to read again.
     pub connection_by_task: Counter,
-    /// A stream's actor has work that its sender could not do itself.
+    /// A stream's actor was woken for work that the sender of a command could not do itself.
     pub stream_by_task: Counter,
 }
 

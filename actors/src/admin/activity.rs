@@ -1,4 +1,5 @@
-//! An installation's activity: its workers, its last hour, and the features that it uses.
+//! Reports an installation's activity: its connected workers, its statistics for the last hour, and
+//! the features that it uses.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use super::survey::Request;
 use crate::ports::store::StoreResult;
 use crate::ports::store::figures::Query;
 
-/// The most capabilities that one node reports.
+/// The maximum number of capabilities that one node reports.
 const POOLS_MAX: usize = 5_000;
 const MINUTES: i64 = 60;
 
 impl Admin {
-    /// The connected workers of all nodes, by normalized capability.
+    /// Returns the connected workers of all nodes, by normalized capability.
     pub async fn pools(&self, user: Option<UserId>) -> StoreResult<BTreeMap<String, PoolRow>> {
         let request = Request::List {
             list: LiveList::Pools,
@@ -38,7 +39,7 @@ impl Admin {
             .collect())
     }
 
-    /// The figures of each minute, the current one last.
+    /// Returns the statistics for each minute of the last hour. The current minute comes last.
     pub async fn last_hour(&self, user: Option<UserId>) -> StoreResult<Vec<Figures>> {
         let _lock = self.lock_queries(user).await;
         let agents = match user {
@@ -57,21 +58,22 @@ impl Admin {
         let from = interval
             .floor(self.core.environment.now())
             .plus_ms((1 - MINUTES) * interval.ms());
-        let counted = BTreeMap::from_iter(
-            self.core
-                .analytics
-                .store()
-                .figures_by_interval(Query {
-                    agents,
-                    interval,
-                    from,
-                })
-                .await?,
-        );
+        let query = Query {
+            agents,
+            interval,
+            from,
+        };
+        let rows = self
+            .core
+            .analytics
+            .store()
+            .figures_by_interval(query)
+            .await?;
+        let totals_by_minute = BTreeMap::from_iter(rows);
 
         Ok((0..MINUTES)
             .map(|minute| {
-                counted
+                totals_by_minute
                     .get(&from.plus_ms(minute * interval.ms()))
                     .copied()
                     .unwrap_or_default()
@@ -79,7 +81,7 @@ impl Admin {
             .collect())
     }
 
-    /// The names of the lists that are empty because nobody uses their feature.
+    /// Returns the names of the console's lists that are empty because nobody uses their feature.
     pub async fn unused_lists(&self) -> StoreResult<Vec<&'static str>> {
         self.core.store.unused_lists().await
     }

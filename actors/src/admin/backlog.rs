@@ -1,4 +1,5 @@
-//! Watches the work that is not done: alerts on queues and quotas, and the load of each capability.
+//! Monitors unfinished work. This module raises alerts for queues and storage quotas, and reports
+//! the load of each capability.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,12 +11,14 @@ use muster_protocol::reports::backlog::{Load, Queue, by_capability};
 use super::Admin;
 use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
 
-/// The most queues, and the most owners, that have an alert at once.
+/// The maximum number of queues that can have an alert at once. The same limit applies to owners.
 const SUBJECTS_MAX: usize = 1_000;
-/// A check reads all open tasks, so after one, so many times its duration pass before the next.
+/// The pause after a check, as a multiple of the check's duration. A check reads all open tasks, so
+/// it can be expensive.
 const PAUSE_PER_CHECK: u64 = 20;
 const PAUSE_MS_MAX: u64 = 60_000;
-/// Alerts derived from the store, which are the same on all nodes.
+/// The kinds of alerts that are derived from the store, and would therefore be the same on every
+/// node.
 const FROM_STORE: &[Kind] = &[Kind::NoWorker, Kind::StuckTasks, Kind::Quota];
 
 #[derive(Default)]
@@ -25,7 +28,8 @@ pub(super) struct BacklogWatch {
 }
 
 impl Admin {
-    /// Raises and clears the alerts on queues and quotas, if this is the first node.
+    /// Raises and clears the alerts for queues and quotas. Only the first node of the cluster does
+    /// this.
     pub async fn check_backlog(&self) -> StoreResult<()> {
         if !self.core.presence.is_first_of_nodes() {
             *self.watch.lock() = BacklogWatch::default();
@@ -38,12 +42,12 @@ impl Admin {
             return Ok(());
         }
 
-        let queues = self.check_queues().await;
-        let checked = self.check_quotas().await.and(queues);
+        let queues_result = self.check_queues().await;
+        let result = self.check_quotas().await.and(queues_result);
         let ended_ms = self.core.environment.monotonic_ms();
         self.watch.lock().next_check_ms =
             ended_ms + ((ended_ms - began_ms) * PAUSE_PER_CHECK).min(PAUSE_MS_MAX);
-        checked
+        result
     }
 
     async fn check_queues(&self) -> StoreResult<()> {
@@ -97,15 +101,14 @@ impl Admin {
             online: Vec::new(),
         };
 
-        let mut holding = HashMap::new();
+        let mut active_alerts = HashMap::new();
         // The owners with the most bytes come first.
-        for row in self
+        let page = self
             .core
             .store
             .admin_list(StoredList::Storage, query)
-            .await?
-            .items
-        {
+            .await?;
+        for row in page.items {
             let StoredRow::Storage(owner) = row else {
                 continue;
             };
@@ -116,32 +119,33 @@ impl Admin {
             let subject = Subject::Owner(owner.user_id);
             let is_active = self.core.alerts.is_active(subject.clone(), Kind::Quota);
             if let Some(severity) = alerts::quota(owner.stored_bytes, quota.value, is_active) {
-                holding.insert(subject, severity);
+                active_alerts.insert(subject, severity);
             }
         }
 
-        self.core.alerts.replace(Kind::Quota, &holding);
+        self.core.alerts.replace(Kind::Quota, &active_alerts);
         Ok(())
     }
 
-    /// The whole cluster's load, by normalized capability. Those with open tasks come first, then
-    /// those of active agents, and then the `earlier` ones, so that a gauge falls to zero rather
-    /// than vanishes.
+    /// Returns the load of the whole cluster, by normalized capability. The number of capabilities
+    /// is limited. Capabilities with open tasks take priority, followed by those of active agents,
+    /// and then by `previously_reported`. The last group is included so that a gauge falls to zero
+    /// instead of disappearing.
     pub async fn capability_loads(
         &self,
-        earlier: Vec<String>,
+        previously_reported: Vec<String>,
     ) -> StoreResult<BTreeMap<String, Load>> {
-        let most = self.core.limits.metric_capabilities_max;
-        let mut loads = self.core.store.capability_loads(most).await?;
+        let capabilities_max = self.core.limits.metric_capabilities_max;
+        let mut loads = self.core.store.capability_loads(capabilities_max).await?;
         loads.extend(
-            earlier
+            previously_reported
                 .into_iter()
                 .map(|capability| (capability, Load::default())),
         );
-        Ok(by_capability(loads, most))
+        Ok(by_capability(loads, capabilities_max))
     }
 
-    /// The workers that are connected to this node, by normalized capability.
+    /// Counts the workers that are connected to this node, by normalized capability.
     #[must_use]
     pub fn local_workers(&self) -> HashMap<String, usize> {
         let pools = self.core.queues.stats.pools(|_| true);

@@ -11,7 +11,7 @@ use crate::ports::store::{StoreError, StoreResult};
 const TIMERS_SHOWN: usize = 100;
 
 impl Admin {
-    /// Another user's instance is not found.
+    /// Loads the summary of an instance. Another user's instance is reported as not found.
     pub async fn instance_row(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceRow> {
         self.core
             .store

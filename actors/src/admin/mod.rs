@@ -1,7 +1,7 @@
-//! Lists and figures for the console and the admin endpoints, from the store and from the memory of
-//! all nodes.
+//! Lists and statistics for the console and the admin endpoints. The data comes from the store, and
+//! from the memory of all nodes.
 //!
-//! Wherever a `user` is optional, none means the operator, who sees everything.
+//! Many functions take an optional `user`. `None` stands for the operator, who sees everything.
 
 mod activity;
 mod backlog;
@@ -36,7 +36,7 @@ pub struct Admin {
     user_queries: Mutex<()>,
     watch: parking_lot::Mutex<BacklogWatch>,
     started_at: Timestamp,
-    /// Seals the console's cookies; the same on all nodes.
+    /// The key that protects the console's cookies. It is the same on all nodes.
     pub session_key: [u8; 32],
 }
 
@@ -103,27 +103,22 @@ impl Admin {
                     .into_iter()
                     .map(AgentId::from_bytes);
 
-                let total = agents
-                    .owned_by(
-                        user,
-                        PageRequest {
-                            limit: 1,
-                            after: None,
-                        },
-                    )
-                    .await?
-                    .total;
+                let page = PageRequest {
+                    limit: 1,
+                    after: None,
+                };
+                let total = agents.owned_by(user, page).await?.total;
                 (total, owned.filter(|agent| online.contains(*agent)).count())
             }
         };
 
-        let count = Request::List {
+        let count_request = Request::List {
             list: LiveList::Connections,
             filter: Filter::all(user).into(),
             below: None,
             count: 0,
         };
-        let connections = self.survey(count).await?.total;
+        let connections = self.survey(count_request).await?.total;
         Ok(Overview {
             agents,
             agents_online: agents_online as u64,
@@ -132,21 +127,21 @@ impl Admin {
         })
     }
 
-    /// Closes a connection on whichever node it is; false if the user has none with this id.
+    /// Closes a connection on whichever node it is. Returns `false` if the user has no connection
+    /// with this id.
     pub async fn disconnect(&self, id: ConnectionId, user: Option<UserId>) -> StoreResult<bool> {
         Ok(self.survey(Request::Disconnect { id, user }).await?.total > 0)
     }
 
-    /// A search can scan a whole table, so only two queries run at once: one of the operator's and
-    /// one of a user's.
+    /// Waits until the caller may run a query. A search can scan a whole table, so at most two
+    /// queries run at once: one for the operator, and one for all users together.
     async fn lock_queries(&self, user: Option<UserId>) -> MutexGuard<'_, ()> {
-        if user.is_some() {
+        let lock = if user.is_some() {
             &self.user_queries
         } else {
             &self.operator_queries
-        }
-        .lock()
-        .await
+        };
+        lock.lock().await
     }
 
     fn stuck_before(&self) -> Timestamp {
@@ -154,6 +149,7 @@ impl Admin {
         self.core.environment.now().plus_ms(-absent_ms)
     }
 
+    /// Reads a page of a list from the store, and adds live information such as who is online.
     pub async fn stored(
         &self,
         list: StoredList,
@@ -192,10 +188,10 @@ impl Admin {
             .collect();
 
         let names = self.names(ids, user).await?;
-        let complete = |mut row: StoredRow| {
-            row.agents()
-                .into_iter()
-                .for_each(|agent| self.fill_in(agent, &names));
+        let add_live_data = |mut row: StoredRow| {
+            for agent in row.agents() {
+                self.fill_in(agent, &names);
+            }
             if let StoredRow::Agent(agent) = &mut row {
                 agent.online = self.core.online.contains(agent.id);
                 agent.online_since = self.core.online.since(agent.id);
@@ -207,13 +203,15 @@ impl Admin {
             if let StoredRow::Queue(queue) = &mut row
                 && let Some(pool) = pools.get(&normalized(&queue.capability))
             {
-                let of_version = |version| {
+                let count_workers_with_version = |version| {
                     pool.versions
                         .iter()
                         .filter(|served| **served == version)
                         .count()
                 };
-                queue.workers = queue.version.map_or(pool.workers, of_version);
+                queue.workers = queue
+                    .version
+                    .map_or(pool.workers, count_workers_with_version);
                 queue.free_slots = if queue.workers == 0 {
                     0
                 } else {
@@ -229,12 +227,13 @@ impl Admin {
         };
 
         Ok(Page {
-            items: items.into_iter().map(complete).collect(),
+            items: items.into_iter().map(add_live_data).collect(),
             total,
             next,
         })
     }
 
+    /// Collects a page of a list that exists only in the memory of the nodes, such as connections.
     async fn live(
         &self,
         list: LiveList,
@@ -242,7 +241,7 @@ impl Admin {
         page: PageRequest,
     ) -> StoreResult<Page<Json>> {
         let user = filter.user;
-        // One row more shows whether there is another page.
+        // Request one extra row, to learn whether there is another page.
         let request = Request::List {
             list,
             filter: filter.into(),
@@ -253,7 +252,12 @@ impl Admin {
         let Part { total, mut rows } = self.survey(request).await?;
         let has_more = rows.len() > page.limit;
         rows.truncate(page.limit);
-        let next = rows.last().filter(|_| has_more).map(|(key, _)| *key);
+        let next = if has_more {
+            rows.last().map(|(key, _)| *key)
+        } else {
+            None
+        };
+
         let ids = rows.iter().filter_map(|(_, row)| match row {
             LiveRow::Connection(connection) => connection.agent_id,
             LiveRow::Alert(alert) => alert.agent.as_ref().map(|agent| agent.id),
@@ -268,10 +272,9 @@ impl Admin {
                 Json::of(&connection)
             }
             LiveRow::Alert(mut alert) => {
-                alert
-                    .agent
-                    .iter_mut()
-                    .for_each(|agent| self.fill_in(agent, &names));
+                if let Some(agent) = &mut alert.agent {
+                    self.fill_in(agent, &names);
+                }
                 Json::of(&alert)
             }
             LiveRow::Channel(channel) => Json::of(&channel),

@@ -1,4 +1,5 @@
-//! This node's answer to a survey: its connections, channels, alerts and load.
+//! Builds this node's response to a cluster-wide admin query. The response covers the node's
+//! connections, channels, alerts or load.
 
 use std::collections::HashSet;
 
@@ -14,10 +15,12 @@ use super::survey::Request;
 use crate::connections::{Description, Listed};
 use crate::ports::store::StoreResult;
 
-/// Keeps a page of connections small enough for one message between nodes.
+/// The maximum number of topics that are listed for a connection. This keeps a page of connections
+/// small enough for one message between nodes.
 const TOPICS_SHOWN: usize = 10;
 
-/// The ids of a user and their agents and apps; none for the operator.
+/// The ids that the caller may see, which are those of the user and of the user's agents and apps.
+/// `None` means that the caller is the operator, who sees everything.
 struct Visible(Option<HashSet<[u8; 16]>>);
 
 impl Visible {
@@ -70,11 +73,11 @@ impl Admin {
             }
             Request::Disconnect { id, user } => {
                 let visible = self.visible(*user).await?;
-                let all = self
+                let connections = self
                     .core
                     .connections
                     .list(|agent, user| visible.includes_either(agent, user));
-                let found = all
+                let found = connections
                     .iter()
                     .find(|listed| listed.id == *id)
                     .and_then(|listed| listed.connection.upgrade());
@@ -106,27 +109,28 @@ impl Admin {
         below: Option<Key>,
         count: usize,
     ) -> Part {
-        let mut all = self.core.connections.list(|agent, user| {
+        let mut connections = self.core.connections.list(|agent, user| {
             visible.includes_either(agent, user)
                 && (filter.agent.is_none() || filter.agent == agent)
         });
 
-        // Describing a connection takes its locks, so without a search only one page is described.
+        // Describing a connection takes that connection's locks. Without a search text, only the
+        // connections on the page are described.
         if filter.text.is_some() {
-            all.retain(|listed| {
+            connections.retain(|listed| {
                 self.describe(listed)
                     .is_some_and(|row| matches(filter, &row))
             });
         }
 
-        let total = all.len() as u64;
-        let keyed = all
+        let total = connections.len() as u64;
+        let keyed = connections
             .into_iter()
             .map(|listed| (*listed.id.as_bytes(), listed))
             .collect();
 
-        // With some to spare: a page that is short because a connection just closed would look like
-        // the last.
+        // Take extra candidates, because some connections may have closed by now. A short page
+        // would look like the last page.
         let rows = highest(keyed, below, 2 * count)
             .into_iter()
             .filter_map(|(key, listed)| {

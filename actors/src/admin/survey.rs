@@ -1,5 +1,6 @@
-//! Puts a request to every node and merges the replies. Both travel as ordinary publications, so a
-//! node of an older version is simply not asked. A node that does not reply in time is left out.
+//! Sends an admin query to every node, and merges the replies. Requests and replies are ordinary
+//! pubsub messages, so an older node that does not subscribe to the topic is skipped. A node that
+//! does not reply in time is left out.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -20,7 +21,8 @@ use crate::pubsub::{Listener, Subscription};
 use crate::runtime;
 
 const ALL_NODES: &str = "admin-nodes";
-/// For the requests that older nodes cannot read, so that nobody waits for their replies.
+/// The topic for requests that older nodes cannot parse. Those nodes do not subscribe to it, so
+/// nobody waits for their replies.
 const NEWER_NODES: &str = "admin-nodes-2";
 const REQUEST: &str = "request";
 const REPLY: &str = "reply";
@@ -57,6 +59,7 @@ struct Reply {
 
 #[derive(Default)]
 pub(super) struct Surveys {
+    /// The channel for the replies to each running query, by the query's number.
     open: Mutex<HashMap<u64, mpsc::Sender<Reply>>>,
     subscriptions: OnceLock<[Subscription; 3]>,
 }
@@ -98,7 +101,8 @@ impl Listener for TopicListener {
             && let Ok(reply) = payload.parse::<Reply>()
             && let Some(replies) = admin.surveys.open.lock().get(&reply.number)
         {
-            let _too_late = replies.try_send(reply);
+            // This fails only if the query has already timed out.
+            let _ = replies.try_send(reply);
         }
     }
 }
@@ -113,11 +117,9 @@ impl Admin {
         let listener = Arc::new(TopicListener(Arc::downgrade(self)));
         let requests = pubsub.listen(ALL_NODES, 1, listener.clone()).await;
         let newer = pubsub.listen(NEWER_NODES, 1, listener.clone()).await;
-        let _once = self.surveys.subscriptions.set([
-            requests,
-            newer,
-            pubsub.listen(self.reply_topic(), 1, listener).await,
-        ]);
+        let replies = pubsub.listen(self.reply_topic(), 1, listener).await;
+        // A node subscribes only once, so the cell is still empty.
+        let _ = self.surveys.subscriptions.set([requests, newer, replies]);
     }
 
     fn reply_topic(&self) -> String {
@@ -130,9 +132,9 @@ impl Admin {
         let number = u64::from_be_bytes(self.core.environment.random());
         let (sender, mut replies) = mpsc::channel(members.nodes.len().max(1));
         {
-            let mut open = self.surveys.open.lock();
-            open.retain(|_, replies| !replies.is_closed());
-            open.insert(number, sender);
+            let mut pending_queries = self.surveys.open.lock();
+            pending_queries.retain(|_, replies| !replies.is_closed());
+            pending_queries.insert(number, sender);
         }
 
         let topic = if matches!(
@@ -147,31 +149,31 @@ impl Admin {
             ALL_NODES
         };
 
-        let question = Json::of(&Question {
+        let message = Json::of(&Question {
             number,
             reply_to: self.reply_topic(),
             request,
         });
-        let mut awaited = self.core.pubsub.wanted_by(topic);
-        awaited.retain(|node| {
+        let mut pending_nodes = self.core.pubsub.wanted_by(topic);
+        pending_nodes.retain(|node| {
             members
                 .nodes
                 .iter()
                 .any(|member| member.key == *node && !member.suspect)
         });
 
-        self.core
-            .pubsub
-            .publish_elsewhere(topic, REQUEST, &question);
+        self.core.pubsub.publish_elsewhere(topic, REQUEST, &message);
         let collect = async {
-            while !awaited.is_empty()
+            while !pending_nodes.is_empty()
                 && let Some(reply) = replies.recv().await
             {
-                awaited.retain(|node| node.name != reply.node);
+                pending_nodes.retain(|node| node.name != reply.node);
                 parts.push(reply.part);
             }
         };
-        let _late = tokio::time::timeout(REPLY_TIMEOUT, collect).await;
+
+        // After the timeout, continue with the replies that have arrived.
+        let _ = tokio::time::timeout(REPLY_TIMEOUT, collect).await;
         Ok(Part::merge(parts))
     }
 }

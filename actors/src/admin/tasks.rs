@@ -1,4 +1,4 @@
-//! Explains one task.
+//! Builds the detailed report that the console shows for one task.
 
 use muster_protocol::admin::report::{CleanupRow, PeriodRow, TaskReport, TriggerRow};
 use muster_protocol::admin::stored::{StoredRow, TaskRow};
@@ -19,20 +19,20 @@ const CLEANUP_TASKS_MAX: usize = 100;
 const STEPS_MAX: usize = 200;
 
 impl Admin {
-    /// For a user who has these roles in the task.
+    /// Builds the report as a user with these roles in the task may see it.
     pub async fn report(
         &self,
         task: &Task,
         user: Option<UserId>,
         roles: &[Role],
     ) -> Result<TaskReport, Refusal> {
-        let (mut own, _) = self
+        let (mut task_rows, _) = self
             .task_rows(Filter {
                 text: Some(task.id.to_string()),
                 ..Filter::all(user)
             })
             .await?;
-        own.retain(|row| row.id == task.id);
+        task_rows.retain(|row| row.id == task.id);
 
         let (children, child_count) = self
             .task_rows(Filter {
@@ -55,22 +55,18 @@ impl Admin {
         let inspector = user.map_or(Inspector::Operator, Inspector::User);
         let mut periods = periods(&tasks.access.timeline_for(task.id, roles, inspector).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
-        let names = self
-            .names(
-                periods
-                    .iter()
-                    .filter_map(|period| period.agent_id)
-                    .collect(),
-                user,
-            )
-            .await?;
+        let worker_ids = periods
+            .iter()
+            .filter_map(|period| period.agent_id)
+            .collect();
+        let names = self.names(worker_ids, user).await?;
 
         let now = self.core.environment.now();
-        let explain = |period: Period| {
+        let to_period_row = |period: Period| {
             let mut worker = period.agent_id.map(AgentRef::from);
-            worker
-                .iter_mut()
-                .for_each(|worker| self.fill_in(worker, &names));
+            if let Some(worker) = &mut worker {
+                self.fill_in(worker, &names);
+            }
             let duration_ms = period
                 .ended_at
                 .unwrap_or(now)
@@ -86,7 +82,7 @@ impl Admin {
             }
         };
 
-        let answer = Box::pin(self.core.conversations.view_of(task)).await?;
+        let output = Box::pin(self.core.conversations.view_of(task)).await?;
         let (steps, step_count) = tasks
             .steps
             .list(task, StepSelection::Notable { limit: STEPS_MAX }, inspector)
@@ -98,9 +94,9 @@ impl Admin {
             usage: self.core.usage.of_task(task).await?,
             logs: tasks.steps.log_lines(task.id, None, inspector).await?,
             failed_step: task.view().failed_step,
-            row: own.pop().ok_or(ErrorCode::NotFound)?,
+            row: task_rows.pop().ok_or(ErrorCode::NotFound)?,
             schedule: task.schedule().cloned(),
-            periods: periods.into_iter().map(explain).collect(),
+            periods: periods.into_iter().map(to_period_row).collect(),
             children,
             child_count,
             priced_children,
@@ -108,8 +104,8 @@ impl Admin {
             trigger: self.trigger_row(task, user).await?,
             cleanup_of: task.cleanup().map(|cleanup| cleanup.task_id),
             cleanups: Box::pin(self.cleanup_rows(task, user)).await?,
-            last_seq: answer.as_ref().map_or(0, |answer| answer.last_seq),
-            parts: answer.and_then(|answer| answer.parts),
+            last_seq: output.as_ref().map_or(0, |output| output.last_seq),
+            parts: output.and_then(|output| output.parts),
             questions: task.questions().cloned().collect(),
             awaited_events: task
                 .queue
@@ -131,7 +127,9 @@ impl Admin {
         let mut reads = 0;
         for cleanup in self.core.store.cleanups(task.id).await? {
             let mut task_status = None;
-            if let Some(id) = cleanup.task_id.filter(|_| reads < CLEANUP_TASKS_MAX) {
+            if reads < CLEANUP_TASKS_MAX
+                && let Some(id) = cleanup.task_id
+            {
                 reads += 1;
                 let found = if_found(self.core.store.task_without_input(id).await)?;
                 task_status = found
@@ -173,16 +171,11 @@ impl Admin {
     }
 
     async fn task_rows(&self, filter: Filter) -> StoreResult<(Vec<TaskRow>, u64)> {
-        let page = self
-            .stored(
-                StoredList::Tasks,
-                filter,
-                PageRequest {
-                    limit: CHILDREN_MAX,
-                    after: None,
-                },
-            )
-            .await?;
+        let page_request = PageRequest {
+            limit: CHILDREN_MAX,
+            after: None,
+        };
+        let page = self.stored(StoredList::Tasks, filter, page_request).await?;
 
         let rows = page.items.into_iter().filter_map(|row| {
             if let StoredRow::Task(task) = row {

@@ -1,5 +1,5 @@
-//! Users, credentials and stream tickets. Ending a credential here also closes its connections on
-//! every node.
+//! Manages users, credentials and stream tickets. Revoking a credential here also closes its
+//! connections on every node.
 
 use std::sync::Arc;
 
@@ -38,7 +38,8 @@ impl Accounts {
         Ok(user)
     }
 
-    /// Suspends a user with their tokens, agents and app keys, or lets them all return.
+    /// Suspends a user together with the user's tokens, agents and app keys, or lifts the
+    /// suspension.
     pub async fn suspend_user(&self, id: UserId, is_suspended: bool) -> StoreResult<User> {
         let now = self.context.environment.now();
         let change = self
@@ -48,14 +49,14 @@ impl Accounts {
             .await?;
         self.notices
             .credentials_ended(&change.credentials, "user suspended");
-        change
-            .agents
-            .into_iter()
-            .for_each(|agent| self.notices.status_changed(&Arc::new(agent)));
+        for agent in change.agents {
+            self.notices.status_changed(&Arc::new(agent));
+        }
         Ok(change.user)
     }
 
-    /// A session beyond the owner's limit evicts the oldest ones.
+    /// Stores a credential. If it is a session that exceeds the owner's limit, the oldest sessions
+    /// are revoked.
     pub async fn add_credential(
         &self,
         credential: Credential,
@@ -72,23 +73,24 @@ impl Accounts {
         Ok(())
     }
 
-    /// With `derived`, also revokes the credentials that it issued. Returns all that ended, and the
-    /// connections closed on this node.
+    /// Revokes a credential. With `include_derived`, also revokes the credentials that were issued
+    /// with it. Returns the ids of all revoked credentials, and the number of connections that were
+    /// closed on this node.
     pub async fn revoke(
         &self,
         owner: Owner,
         id: CredentialId,
-        derived: bool,
+        include_derived: bool,
         reason: &str,
     ) -> StoreResult<(Vec<CredentialId>, usize)> {
         let now = self.context.environment.now();
         let revoked = self
             .context
             .store
-            .revoke_credential(owner, id, now, derived)
+            .revoke_credential(owner, id, now, include_derived)
             .await?;
-        let closed = self.notices.credentials_ended(&revoked, reason);
-        Ok((revoked, closed))
+        let closed_count = self.notices.credentials_ended(&revoked, reason);
+        Ok((revoked, closed_count))
     }
 
     pub async fn rotate(

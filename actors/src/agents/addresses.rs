@@ -1,12 +1,17 @@
-//! A cache of senders and recipients (status, owner, versions, key, blocks), so that accepting a
-//! message needs no read. Entries are invalidated on all nodes by [`crate::agents::notices`] and
-//! expire after five seconds regardless.
+//! Caches the information about agents that is needed to accept a message, such as their status,
+//! owner, public key and blocks. Accepting a message therefore needs no database read.
+//! [`crate::agents::notices`] invalidates entries on all nodes, and every entry expires after five
+//! seconds.
 //!
-//! Queue sizes are estimated here too, because a counter row would cost another statement per
-//! message. A node adds what it accepts, by count and bytes, in total and per sender, and never
-//! subtracts. At a bound it recounts from a covering index, at most once a second while the queue
-//! stays full. Senders below half their share then restart from zero, so a share can be exceeded by
-//! half, plus what other nodes accept meanwhile.
+//! This module also estimates how full each recipient's mailbox is, because a counter row would
+//! cost another statement for each message. A node adds up the messages and bytes that it accepts,
+//! in total and for each sender, and never subtracts. When an estimate reaches a limit, the node
+//! recounts the mailbox in the store. While a mailbox stays full, it is recounted at most once a
+//! second.
+//!
+//! After a recount, the senders that use less than half of their limit restart from zero. A sender
+//! can therefore exceed its limit by half, plus the messages that other nodes accept in the
+//! meantime.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,18 +34,18 @@ use crate::ports::store;
 use crate::ports::store::BlockedPairs;
 use crate::runtime::cache::Cache;
 
-/// The cached facts about a sender or recipient.
+/// The cached information about an agent that sends or receives messages.
 pub struct Address {
     /// `false` for a stopped agent, which receives no messages.
     pub may_connect: bool,
-    /// Determines whether the agent is published.
+    /// The agent's status, which decides whether other agents can discover it.
     status: AgentStatus,
-    /// `(visible_to, takes_work_from)`.
-    audiences: (Audience, Audience),
+    visible_to: Audience,
+    takes_work_from: Audience,
     pub owner: Option<UserId>,
-    /// Supported protocol versions.
+    /// The protocol versions that the agent supports.
     pub versions: Vec<Version>,
-    /// Verifies the agent's signatures.
+    /// The key that verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
     pub handlers: Handlers,
     blocked: BlockedPairs,
@@ -52,13 +57,13 @@ impl Address {
     /// Whether `viewer` may see this agent, whose id is `agent`.
     #[must_use]
     pub fn is_visible_to(&self, agent: AgentId, viewer: &Viewer) -> bool {
-        is_there(agent, self.owner, &self.audiences.0, self.status, viewer)
+        is_there(agent, self.owner, &self.visible_to, self.status, viewer)
     }
 
     /// Whether this agent accepts work from `viewer`.
     #[must_use]
     pub fn takes_work_from(&self, agent: AgentId, viewer: &Viewer) -> bool {
-        self.audiences.1.admits(agent, self.owner, viewer)
+        self.takes_work_from.admits(agent, self.owner, viewer)
     }
 
     /// Whether this agent blocks `other`, or is blocked by it.
@@ -70,19 +75,21 @@ impl Address {
     }
 }
 
-/// An estimate of a recipient's backlog. It only grows, and is recounted when it reaches a bound.
+/// An estimate of how full a recipient's mailbox is. The estimate only grows, and is recounted when
+/// it reaches a limit.
 #[derive(Default)]
 struct Queue {
     all: Load,
-    /// Senders with a large share at the last count, and those that have sent since.
+    /// The usage of the senders that used much of the mailbox at the last count, and of those that
+    /// have sent messages since.
     senders: HashMap<AgentId, Load>,
-    /// Time of the last count; `None` forces one.
+    /// The time of the last count. `None` forces a new count.
     counted_at_ms: Option<u64>,
-    /// Whether the queue was full at the last count.
+    /// Whether the mailbox was full at the last count.
     was_full: bool,
 }
 
-/// Messages, and bytes of their payloads.
+/// A number of messages, and the total size of their payloads.
 #[derive(Clone, Copy, Default)]
 struct Load {
     messages: usize,
@@ -95,14 +102,14 @@ impl Load {
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
-    /// Whether one more message fits within `most`. The first always fits.
-    const fn takes(self, bytes: usize, most: Self) -> bool {
+    /// Returns whether one more message fits within the limit. The first message always fits.
+    const fn takes(self, bytes: usize, limit: Self) -> bool {
         self.messages == 0
-            || self.messages < most.messages && self.bytes.saturating_add(bytes) <= most.bytes
+            || (self.messages < limit.messages && self.bytes.saturating_add(bytes) <= limit.bytes)
     }
 }
 
-/// Limits of a recipient's queue, in total and per sender.
+/// The limits of a recipient's mailbox, in total and for each sender.
 #[derive(Clone, Copy)]
 struct Bounds {
     all: Load,
@@ -111,67 +118,68 @@ struct Bounds {
 
 impl Bounds {
     fn of(limits: &Limits) -> Self {
-        let all = Load {
+        let total_limit = Load {
             messages: limits.mailbox_messages_max,
             bytes: limits.mailbox_bytes_max,
         };
-        let share = |whole: usize| {
-            (whole / 100).saturating_mul(limits.mailbox_sender_percent.min(100))
-                + whole % 100 * limits.mailbox_sender_percent.min(100) / 100
-        };
+        // The calculation is split, so that it cannot overflow for a very large limit.
+        let percent = limits.mailbox_sender_percent.min(100);
+        let sender_limit =
+            |total: usize| (total / 100).saturating_mul(percent) + total % 100 * percent / 100;
 
         Self {
-            all,
+            all: total_limit,
             each: Load {
-                messages: share(all.messages).max(1),
-                bytes: share(all.bytes),
+                messages: sender_limit(total_limit.messages).max(1),
+                bytes: sender_limit(total_limit.bytes),
             },
         }
     }
 }
 
 impl Queue {
-    fn take(&mut self, from: AgentId, bytes: usize, bounds: &Bounds) -> Result<(), Refusal> {
-        let refused = |message: &str, held: Load, most: Load| {
+    fn take(&mut self, from: AgentId, bytes: usize, limits: &Bounds) -> Result<(), Refusal> {
+        let reject = |message: &str, used: Load, max: Load| {
             let full = Refusal::field(ErrorCode::LimitReached, "to_agent_id", message);
-            let limit = if held.messages >= most.messages {
+            let limit = if used.messages >= max.messages {
                 Limit {
                     setting: "limits.mailbox_messages_max",
-                    value: bounds.all.messages,
+                    value: limits.all.messages,
                 }
             } else {
                 Limit {
                     setting: "limits.mailbox_bytes_max",
-                    value: bounds.all.bytes,
+                    value: limits.all.bytes,
                 }
             };
 
             Err(full
                 .at(&limit)
-                .with("max", &most.messages)
-                .with("bytes_max", &most.bytes))
+                .with("max", &max.messages)
+                .with("bytes_max", &max.bytes))
         };
 
-        if !self.all.takes(bytes, bounds.all) {
-            return refused(
+        if !self.all.takes(bytes, limits.all) {
+            return reject(
                 "the recipient's mailbox is full. Retry after the recipient has acknowledged some messages",
                 self.all,
-                bounds.all,
+                limits.all,
             );
         }
 
-        let mine = self.senders.get(&from).copied().unwrap_or_default();
-        if !mine.takes(bytes, bounds.each) {
-            return refused(
+        let sender_usage = self.senders.get(&from).copied().unwrap_or_default();
+        if !sender_usage.takes(bytes, limits.each) {
+            return reject(
                 "you have filled your share of the recipient's mailbox (`limits.mailbox_sender_percent`). \
                  Retry after the recipient has acknowledged some of your messages",
-                mine,
-                bounds.each,
+                sender_usage,
+                limits.each,
             );
         }
 
-        if mine.messages == 0 && self.senders.len() >= SENDERS_MAX {
-            // The next message triggers a recount, which keeps only the heavy senders.
+        if sender_usage.messages == 0 && self.senders.len() >= SENDERS_MAX {
+            // Bound the map's size. The next message triggers a recount, which restores only the
+            // senders with high usage.
             self.senders.clear();
             self.counted_at_ms = None;
         }
@@ -194,63 +202,65 @@ impl Queue {
     }
 }
 
-/// Senders tracked per recipient before a recount is forced.
+/// The number of senders that are tracked for one recipient before a recount is forced.
 const SENDERS_MAX: usize = 1_024;
-/// Lifetime of a cache entry.
+/// The lifetime of a cache entry.
 const KEPT_MS: u64 = 5_000;
-/// Minimum interval between recounts of a full queue.
+/// The minimum interval between recounts of a full mailbox.
 const COUNT_EVERY_MS: u64 = 1_000;
 
 pub struct Addresses {
     context: Arc<Context>,
     bounds: Bounds,
     known: Cache<AgentId, Arc<Address>>,
-    /// Counts invalidations. A read that overlaps one is not cached.
+    /// Counts invalidations. If an invalidation happens during a store read, the result may be
+    /// stale and is not cached.
     changes: Mutex<u64>,
 }
 
 impl Addresses {
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
-        let known = Cache::new(context.limits.message_addresses_max);
+        let entries = Cache::new(context.limits.message_addresses_max);
         Self {
             context: context.clone(),
             bounds: Bounds::of(&context.limits),
-            known,
+            known: entries,
             changes: Mutex::new(0),
         }
     }
 
-    /// Returns an agent's cache entry, loading it if it is missing or expired.
+    /// Returns an agent's cache entry, and loads the entry if it is missing or has expired.
     ///
     /// # Errors
-    /// `not_found`, or the store cannot be read.
+    /// Fails with `not_found` if the agent does not exist, or fails if the store cannot be read.
     pub async fn of(&self, agent: AgentId) -> Result<Arc<Address>, Refusal> {
         let now_ms = self.context.environment.monotonic_ms();
-        let before = self.known.get(&agent);
-        if let Some(address) = &before
+        let cached = self.known.get(&agent);
+        if let Some(address) = &cached
             && now_ms.saturating_sub(address.read_at_ms) < KEPT_MS
         {
             return Ok(address.clone());
         }
 
-        let changes_before = *self.changes.lock();
+        let invalidations_before = *self.changes.lock();
         let (record, blocked) = self
             .context
             .store
             .agent_with_blocks(agent, self.context.environment.now())
             .await?;
 
-        let queue = before.map(|address| address.queue.clone());
+        let queue = cached.map(|address| address.queue.clone());
         let address = Arc::new(address(record, blocked, queue, now_ms));
-        let changes = self.changes.lock();
-        if *changes == changes_before {
+        let invalidations = self.changes.lock();
+        if *invalidations == invalidations_before {
             self.known.insert(agent, address.clone());
         }
         Ok(address)
     }
 
-    /// The lane of the recipient's handler for a message type, as far as the cache knows.
+    /// Returns the lane (task queue) of the recipient's handler for a message type. This consults
+    /// only the cache.
     pub(crate) fn handler_lane(&self, to: AgentId, kind: &str) -> Option<Lane> {
         self.known
             .get(&to)?
@@ -259,10 +269,11 @@ impl Addresses {
             .map(|name| QueueAudience::Handler(to).lane(name))
     }
 
-    /// Reserves room for a message in the recipient's queue, within the sender's share.
+    /// Reserves capacity for a message in the recipient's mailbox.
     ///
     /// # Errors
-    /// `limit_reached`: the queue or the sender's share of it is full.
+    /// Fails with `limit_reached` if the mailbox is full, or if the sender has reached its own
+    /// limit in that mailbox.
     pub async fn take_place(
         &self,
         from: AgentId,
@@ -271,10 +282,10 @@ impl Addresses {
         bytes: usize,
     ) -> Result<(), Refusal> {
         let now_ms = self.context.environment.monotonic_ms();
-        let known = {
+        let estimated_result = {
             let mut queue = address.queue.lock();
-            // Deliveries may have freed room, so a queue that was not full at its last count is
-            // recounted at once.
+            // Deliveries may have freed capacity, so a mailbox that was not full at its last count
+            // is recounted immediately.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= COUNT_EVERY_MS;
             let may_count = !queue.was_full || queue.counted_at_ms.is_none_or(is_old);
             match queue
@@ -282,35 +293,35 @@ impl Addresses {
                 .map(|_| queue.take(from, bytes, &self.bounds))
             {
                 Some(Err(_)) if may_count => {
-                    // Keeps concurrent senders from recounting too.
+                    // Prevent concurrent senders from starting their own recounts.
                     queue.counted_at_ms = Some(now_ms);
                     queue.was_full = true;
                     None
                 }
-                known => known,
+                estimated_result => estimated_result,
             }
         };
 
-        if let Some(known) = known {
-            return known;
+        if let Some(estimated_result) = estimated_result {
+            return estimated_result;
         }
 
-        // Senders below half their share restart from zero, which keeps the map small.
-        let heavy = (
+        // Senders below half of their limit restart from zero, which keeps the map small.
+        let heavy_sender_threshold = (
             (self.bounds.each.messages / 2).max(1),
             (self.bounds.each.bytes / 2).max(1),
         );
         let waiting = self
             .context
             .store
-            .waiting_mail(to, self.bounds.all.messages, heavy)
+            .waiting_mail(to, self.bounds.all.messages, heavy_sender_threshold)
             .await?;
 
         let mut queue = address.queue.lock();
         queue.counted(waiting, now_ms);
-        let taken = queue.take(from, bytes, &self.bounds);
-        queue.was_full = taken.is_err();
-        taken
+        let result = queue.take(from, bytes, &self.bounds);
+        queue.was_full = result.is_err();
+        result
     }
 
     /// Invalidates an agent's entry after its record or blocks change.
@@ -335,7 +346,8 @@ fn address(
     Address {
         may_connect: agent.status.may_connect(),
         status: agent.status,
-        audiences: (agent.visible_to, agent.takes_work_from),
+        visible_to: agent.visible_to,
+        takes_work_from: agent.takes_work_from,
         owner: agent.owner,
         versions: Version::list(&agent.protocol_versions),
         public_key: agent.public_key,

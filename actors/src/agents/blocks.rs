@@ -1,5 +1,5 @@
-//! Hides blocked agents from presence watchers, and updates their views as blocks are added,
-//! removed or expire.
+//! Hides blocked agents from the agents that watch presence (who is online). A watcher's view is
+//! updated when a block is added, is removed or expires.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,36 +20,38 @@ use crate::presence::{Hidden, Presence, Watching};
 pub struct Blocks {
     context: Arc<Context>,
     presence: Arc<Presence>,
+    /// Counts the changes to blocks, so that a new watcher can detect a change that it raced with.
     changes: AtomicU64,
-    /// The earliest block expiry of each watching agent.
+    /// When the earliest block of each watching agent expires.
     ends: parking_lot::Mutex<HashMap<AgentId, Timestamp>>,
-    /// Serialises updates, so an older read never overwrites a newer one.
+    /// Serializes updates, so that an older read never overwrites a newer one.
     telling: tokio::sync::Mutex<()>,
 }
 
-/// An agent that is about to watch presence, as the store had it.
+/// An agent that is about to watch presence, together with its blocks as they were read from the
+/// store.
 pub struct Watcher {
     pub agent: Arc<Agent>,
     pairs: BlockedPairs,
-    /// The count of changed blocks before the read.
+    /// The value of the change counter before the read.
     changes: u64,
 }
 
 impl Blocks {
     #[must_use]
     pub fn new(context: &Arc<Context>, presence: Arc<Presence>) -> Self {
-        let ends = parking_lot::Mutex::default();
-        let telling = tokio::sync::Mutex::default();
+        let expiries = parking_lot::Mutex::default();
+        let update_lock = tokio::sync::Mutex::default();
         Self {
             presence,
             context: context.clone(),
             changes: AtomicU64::new(0),
-            ends,
-            telling,
+            ends: expiries,
+            telling: update_lock,
         }
     }
 
-    /// The agents that `agent` blocks or is blocked by.
+    /// Returns the agents that `agent` blocks or is blocked by.
     pub async fn hidden_from(&self, agent: AgentId) -> Result<HashSet<AgentId>, Refusal> {
         let pairs = self
             .context
@@ -60,7 +62,7 @@ impl Blocks {
     }
 
     pub async fn read_watcher(&self, agent: AgentId) -> Result<Watcher, Refusal> {
-        let changes = self.changes.load(Ordering::Acquire);
+        let change_count = self.changes.load(Ordering::Acquire);
         let (agent, pairs) = self
             .context
             .store
@@ -70,7 +72,7 @@ impl Blocks {
         Ok(Watcher {
             agent: Arc::new(agent),
             pairs,
-            changes,
+            changes: change_count,
         })
     }
 
@@ -78,14 +80,14 @@ impl Blocks {
     pub async fn watch(
         &self,
         topic: &str,
-        outlet: &Arc<Outlet>,
+        subscriber: &Arc<Outlet>,
         watcher: &Watcher,
         view: View,
     ) -> Result<Watching, Refusal> {
         let hidden = self.hidden_keys(watcher.agent.id, &watcher.pairs);
         let watching = self
             .presence
-            .watch(topic, outlet, watcher.agent.viewer(), view, hidden);
+            .watch(topic, subscriber, watcher.agent.viewer(), view, hidden);
         // A block added between the read and the watch would otherwise be missed.
         if self.changes.load(Ordering::Acquire) != watcher.changes {
             self.tell(watcher.agent.id).await?;
@@ -116,7 +118,7 @@ impl Blocks {
         let due: Vec<AgentId> = self
             .ends
             .lock()
-            .extract_if(|_, end| *end <= now)
+            .extract_if(|_, expires_at| *expires_at <= now)
             .map(|(agent, _)| agent)
             .collect();
 
@@ -128,8 +130,9 @@ impl Blocks {
         }
     }
 
+    /// Reads a watcher's blocks from the store, and applies them to the watcher's view of presence.
     async fn tell(&self, viewer: AgentId) -> Result<(), Refusal> {
-        let _one_at_a_time = self.telling.lock().await;
+        let _update_guard = self.telling.lock().await;
         let pairs = self
             .context
             .store
@@ -139,12 +142,13 @@ impl Blocks {
         Ok(())
     }
 
-    /// The presence keys hidden from `viewer`. Also notes when the first of the blocks expires.
+    /// Returns the presence keys that are hidden from `viewer`. Also records when the first of the
+    /// blocks expires.
     fn hidden_keys(&self, viewer: AgentId, pairs: &BlockedPairs) -> Option<Arc<Hidden>> {
-        if let Some(end) = pairs.values().flatten().min() {
-            let mut ends = self.ends.lock();
-            let first = ends.entry(viewer).or_insert(*end);
-            *first = (*first).min(*end);
+        if let Some(expires_at) = pairs.values().flatten().min() {
+            let mut expiries = self.ends.lock();
+            let first = expiries.entry(viewer).or_insert(*expires_at);
+            *first = (*first).min(*expires_at);
         }
 
         if pairs.is_empty() {

@@ -1,4 +1,4 @@
-//! Updates to agent records, including the announcements and status that agents report themselves.
+//! Updates agent records, including the capabilities and the status that agents report themselves.
 
 use std::sync::Arc;
 
@@ -17,16 +17,16 @@ use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::presence::Presence;
 
-/// Number of lock stripes for agent updates.
+/// The number of locks over which agent updates are spread.
 const CHANGE_STRIPES: usize = 64;
-/// Maximum attempts when an update conflicts with another node's.
+/// How often an update is attempted if it conflicts with another node's update.
 const CHANGE_ATTEMPTS_MAX: usize = 8;
 
 pub struct AgentChanges {
     context: Arc<Context>,
     notices: Arc<Notices>,
     presence: Arc<Presence>,
-    /// Serialises this node's updates per agent.
+    /// Serializes this node's updates to each agent.
     changing: [tokio::sync::Mutex<()>; CHANGE_STRIPES],
 }
 
@@ -37,59 +37,63 @@ impl AgentChanges {
         notices: Arc<Notices>,
         presence: Arc<Presence>,
     ) -> Arc<Self> {
-        let changing = std::array::from_fn(|_| tokio::sync::Mutex::default());
+        let update_locks = std::array::from_fn(|_| tokio::sync::Mutex::default());
         Arc::new(Self {
             context: context.clone(),
             notices,
             presence,
-            changing,
+            changing: update_locks,
         })
     }
 
-    /// Updates an agent's record and notifies its watchers.
+    /// Updates an agent's record and notifies the agent's watchers.
     ///
     /// # Errors
-    /// `new` rejects the change, or the store cannot be written.
+    /// Fails if `update` rejects the change, or if the store cannot be written.
     pub async fn change(
         &self,
         id: AgentId,
-        new: impl Fn(Agent) -> Result<Agent, Refusal>,
+        update: impl Fn(Agent) -> Result<Agent, Refusal>,
     ) -> Result<Arc<Agent>, Refusal> {
-        let change = |agent| new(agent).map(Some);
+        let change = |agent| update(agent).map(Some);
         self.change_unless(id, change)
             .await?
             .ok_or_else(|| ErrorCode::Internal.into())
     }
 
-    /// Like [`Self::change`], but does nothing if `new` returns `None`.
+    /// Like [`Self::change`], but does nothing if `update` returns `None`.
     async fn change_unless(
         &self,
         id: AgentId,
-        new: impl Fn(Agent) -> Result<Option<Agent>, Refusal>,
+        update: impl Fn(Agent) -> Result<Option<Agent>, Refusal>,
     ) -> Result<Option<Arc<Agent>>, Refusal> {
         // The last byte of an id is random.
-        let _alone = self.changing[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES]
+        let _guard = self.changing[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES]
             .lock()
             .await;
 
         for _ in 0..CHANGE_ATTEMPTS_MAX {
-            let read = self.context.store.agent(id).await?;
-            // Strictly increasing, so compare-and-set detects two changes within one millisecond.
+            let current = self.context.store.agent(id).await?;
+            // The timestamp must strictly increase, so that compare-and-set can distinguish two
+            // changes within one millisecond.
             let updated_at = self
                 .context
                 .environment
                 .now()
-                .max(read.updated_at.plus_ms(1));
+                .max(current.updated_at.plus_ms(1));
 
-            let Some(new) = new(read.clone())? else {
+            let Some(updated) = update(current.clone())? else {
                 return Ok(None);
             };
 
-            let changed = Agent { updated_at, ..new };
+            let changed = Agent {
+                updated_at,
+                ..updated
+            };
             match self
                 .context
                 .store
-                .update_agent(&read, changed.clone())
+                .update_agent(&current, changed.clone())
                 .await
             {
                 Ok(()) => {
@@ -105,8 +109,8 @@ impl AgentChanges {
         Err(ErrorCode::Overloaded.into())
     }
 
-    /// Publishes an agent's capabilities and metadata to watchers that may see it. Skips
-    /// unpublished agents.
+    /// Publishes an agent's capabilities and metadata to the watchers that may see the agent. Does
+    /// nothing if the agent is not discoverable.
     pub fn announce(&self, agent: &Agent) {
         #[derive(Serialize)]
         struct Updated<'a> {
@@ -115,10 +119,11 @@ impl AgentChanges {
             metadata: &'a Json,
         }
 
-        // Sent through presence, which applies blocks and visibility. It knows an agent's audience
-        // only while the agent is online.
-        let is_known = agent.visible_to == Audience::Everybody || self.notices.is_online(agent.id);
-        if agent.status.is_discoverable() && is_known {
+        // The update is sent through presence, which applies blocks and visibility. Presence knows
+        // who may see an agent only while that agent is online.
+        let is_audience_known =
+            agent.visible_to == Audience::Everybody || self.notices.is_online(agent.id);
+        if agent.status.is_discoverable() && is_audience_known {
             let capabilities = &agent.capabilities;
             let metadata = &agent.metadata;
             let updated = Json::of(&Updated {
@@ -135,21 +140,21 @@ impl AgentChanges {
         }
     }
 
-    /// Validates a self-reported status.
+    /// Validates a status that an agent has reported.
     ///
     /// # Errors
-    /// The status would make the agent's metadata too large.
+    /// Fails if the status would make the agent's metadata too large.
     pub async fn check_status(&self, id: AgentId, payload: &Json) -> Result<(), Refusal> {
         let agent = self.context.store.agent(id).await?;
         let now = self.context.environment.now();
         status::said(&agent.metadata, payload, now, false, &self.context.limits).map(drop)
     }
 
-    /// Stores a status that the agent reported at `at`, and notifies its watchers. A repeat is
-    /// ignored if a newer status exists.
+    /// Stores a status that the agent reported at the time `at`, and notifies the agent's watchers.
+    /// A repeated report is ignored if a newer status exists.
     ///
     /// # Errors
-    /// As for [`Self::check_status`]; the store cannot be written.
+    /// Fails for the same reason as [`Self::check_status`], or if the store cannot be written.
     pub async fn set_status(
         &self,
         id: AgentId,
@@ -157,7 +162,7 @@ impl AgentChanges {
         at: Timestamp,
         is_repeat: bool,
     ) -> Result<(), Refusal> {
-        let said = |agent: Agent| {
+        let apply_status = |agent: Agent| {
             let metadata = status::said(
                 &agent.metadata,
                 payload,
@@ -168,7 +173,7 @@ impl AgentChanges {
             Ok(metadata.map(|metadata| Agent { metadata, ..agent }))
         };
 
-        if let Some(agent) = self.change_unless(id, said).await? {
+        if let Some(agent) = self.change_unless(id, apply_status).await? {
             self.announce(&agent);
         }
         Ok(())

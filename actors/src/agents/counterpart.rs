@@ -1,4 +1,5 @@
-//! Checks whether one agent may start an interaction with another: status, visibility and blocks.
+//! Checks whether one agent may start an interaction with another agent, its counterpart. The check
+//! covers the counterpart's status and visibility, and the blocks between the two agents.
 
 use muster_protocol::agents::agent::{Agent, AgentStatus, check_other};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -10,32 +11,33 @@ use crate::ports::store::{MessageFilter, PageRequest, Party, Store, StoreError, 
 /// How two agents know each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acquaintance {
-    /// Through discovery.
+    /// The caller has found the other agent through discovery, or knows its id.
     Found,
-    /// Through a shared task, which bypasses the audience checks.
+    /// The agents share a task. The other agent's `visible_to` and `takes_work_from` settings then
+    /// do not apply.
     Task,
 }
 
-/// The error for an agent that does not exist or is hidden from the caller.
+/// Returns the error for an agent that does not exist or is hidden from the caller.
 #[must_use]
 pub fn unknown(field: &'static str) -> Refusal {
     Refusal::field(ErrorCode::NotFound, field, "there is no such agent")
 }
 
-/// The error for an agent that is visible but accepts no work from the caller.
+/// Returns the error for an agent that is visible, but accepts no work from the caller.
 #[must_use]
 pub fn takes_no_work(field: &'static str) -> Refusal {
     let message = "this agent does not accept work from you. Ask its owner to allow your agent";
     Refusal::field(ErrorCode::Forbidden, field, message)
 }
 
-/// Whether `agent` has received a message from `other`, or shares a task with it.
+/// Returns whether `agent` has received a message from `other`, or shares a task with it.
 pub async fn are_acquainted(
     store: &dyn Store,
     agent: AgentId,
     other: AgentId,
 ) -> Result<bool, Refusal> {
-    let one = || PageRequest {
+    let first_item = || PageRequest {
         limit: 1,
         after: None,
     };
@@ -47,17 +49,27 @@ pub async fn are_acquainted(
         status: None,
     };
 
-    if !store.messages(from_other, one()).await?.items.is_empty() {
+    if !store
+        .messages(from_other, first_item())
+        .await?
+        .items
+        .is_empty()
+    {
         return Ok(true);
     }
 
     for (client, provider) in [(agent, other), (other, agent)] {
-        let together = TaskFilter {
+        let shared_tasks = TaskFilter {
             client: Some(client),
             provider: Some(provider),
             ..TaskFilter::default()
         };
-        if !store.tasks(together, one()).await?.items.is_empty() {
+        if !store
+            .tasks(shared_tasks, first_item())
+            .await?
+            .items
+            .is_empty()
+        {
             return Ok(true);
         }
     }
@@ -68,15 +80,16 @@ pub async fn are_acquainted(
 /// Loads `other` if `from` may interact with it. Errors name the request's `field`.
 ///
 /// # Errors
-/// `other` is the caller; is unknown, hidden or blocked in either direction (all
-/// indistinguishable); is not active; or accepts no work from the caller.
+/// Fails if `other` is the caller, is not active, or accepts no work from the caller. Also fails if
+/// `other` is unknown, hidden or blocked in either direction. Those three cases return the same
+/// error, so that the caller cannot tell them apart.
 pub async fn counterpart(
     store: &dyn Store,
     now: Timestamp,
     from: &Agent,
     other: AgentId,
     field: &'static str,
-    by: Acquaintance,
+    acquaintance: Acquaintance,
 ) -> Result<Agent, Refusal> {
     check_other(from.id, other, field)?;
     let agent = store.agent(other).await.map_err(|error| match error {
@@ -84,7 +97,7 @@ pub async fn counterpart(
         other => other.into(),
     })?;
     let viewer = from.viewer();
-    if by == Acquaintance::Found && !agent.is_visible_to(&viewer) {
+    if acquaintance == Acquaintance::Found && !agent.is_visible_to(&viewer) {
         return Err(unknown(field));
     }
 
@@ -95,7 +108,9 @@ pub async fn counterpart(
     if agent.status != AgentStatus::Active {
         return Err(ErrorCode::AgentUnavailable.into());
     }
-    if by == Acquaintance::Found && !agent.takes_work_from.admits(agent.id, agent.owner, &viewer) {
+    if acquaintance == Acquaintance::Found
+        && !agent.takes_work_from.admits(agent.id, agent.owner, &viewer)
+    {
         return Err(takes_no_work(field));
     }
     Ok(agent)

@@ -1,4 +1,5 @@
-//! Registered agents: lookup, ownership, status and blocks. Changes are announced to every node.
+//! Registers and looks up agents, and changes their owner, status and blocks. Changes are announced
+//! to every node.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -89,7 +90,8 @@ impl Directory {
             .await
     }
 
-    /// `None` for an unknown agent too, so that callers cannot reveal which agents exist.
+    /// Returns an agent's owner. An unknown agent also gives `None`, so that callers cannot reveal
+    /// which agents exist.
     pub async fn owner_of(&self, id: AgentId) -> StoreResult<Option<UserId>> {
         match self.get(id).await {
             Err(StoreError::NotFound) => Ok(None),
@@ -111,7 +113,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Closes the agent's connections if the new status does not let it connect.
+    /// Sets an agent's status, and closes the agent's connections if the new status does not allow
+    /// it to connect.
     pub async fn set_status(&self, id: AgentId, status: AgentStatus) -> StoreResult<Arc<Agent>> {
         let now = self.context.environment.now();
         let agent = Arc::new(self.context.store.set_agent_status(id, status, now).await?);
@@ -119,8 +122,11 @@ impl Directory {
         Ok(agent)
     }
 
+    /// Blocks `other` until the given time, or indefinitely.
+    ///
     /// # Errors
-    /// `not_found` also when `other` is hidden from `agent` and the two have had no dealings.
+    /// Fails with `not_found` if `other` does not exist. The same applies if `other` is hidden from
+    /// `agent`, unless the two share a task or `other` has sent a message to `agent`.
     pub async fn block(
         &self,
         agent: &Agent,

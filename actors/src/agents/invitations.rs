@@ -1,8 +1,8 @@
-//! Tells an agent that joins its own topic of the negotiations and payment channels that wait for
-//! its decision.
+//! When an agent subscribes to its own topic, this module sends the agent its pending invitations.
+//! An invitation is a negotiation or a payment channel that waits for the agent's decision.
 //!
-//! There is no cursor: every join hears of an invitation once, until the agent has answered it or
-//! it has expired.
+//! Delivery is not recorded. Every new subscription receives each invitation once, until the agent
+//! has responded or the invitation has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,17 +23,19 @@ use crate::egress::Outlet;
 use crate::ports::store::invitations::Invitation;
 use crate::ports::store::{StoreError, StoreResult};
 
-/// Invitations replayed to one join, for each kind and role. The REST lists have the others.
+/// The maximum number of invitations of each kind and role that are replayed to one subscription.
+/// The agent can list the rest over REST.
 pub(crate) const INVITATIONS_MAX: usize = 100;
 
-/// The invitations of one join. One that is stored during the join is both published and replayed,
-/// in either order.
+/// Prevents one subscription from receiving an invitation twice. An invitation that is stored while
+/// the agent subscribes is both published and replayed, in either order.
 #[derive(Default)]
 pub(crate) struct Invitations(Mutex<Sent>);
 
 #[derive(Default)]
 struct Sent {
-    /// The hashes of event and id, of those that were sent before the replay ended.
+    /// A hash of the event name and the id of each invitation that was sent before the replay
+    /// ended.
     hashes: BTreeSet<u64>,
     has_replay_ended: bool,
 }
@@ -50,16 +52,15 @@ struct Subject {
 }
 
 impl Invitations {
-    /// Notes an event that is about to be sent. Returns `false` for an invitation that the join
-    /// already has.
+    /// Records an event that is about to be sent. Returns `false` if the event is an invitation
+    /// that the subscription has already received.
     pub(crate) fn admit(&self, event: &str, payload: &Json) -> bool {
-        if ![
+        let invitation_events = [
             NEGOTIATION_STARTED,
             PAYMENT_CHANNEL_OFFERED,
             PAYMENT_CHANNEL_CLOSING,
-        ]
-        .contains(&event)
-        {
+        ];
+        if !invitation_events.contains(&event) {
             return true;
         }
 
@@ -76,29 +77,34 @@ impl Invitations {
         }
     }
 
-    /// Sends those of `found` that still wait for the agent, at the pace at which it reads.
+    /// Sends the invitations that still wait for the agent's response, no faster than the agent
+    /// reads them.
     pub(crate) async fn replay(
         &self,
         context: &Context,
-        outlet: &Outlet,
+        subscriber: &Outlet,
         agent: AgentId,
-        found: Vec<Invitation>,
+        invitations: Vec<Invitation>,
     ) {
         let stall_timeout = Duration::from_millis(context.limits.reader_stall_timeout_ms);
-        for invitation in found {
+        for invitation in invitations {
             let (event, payload) = match event_of(context, agent, invitation).await {
                 Ok(Some((event, payload))) if self.admit(event, &payload) => (event, payload),
                 Ok(_) | Err(StoreError::NotFound) => continue,
-                // The record may be damaged, and must not hold back the others.
+                // The record may be corrupt, which must not prevent the other invitations from
+                // being sent.
                 Err(error) => {
                     tracing::warn!(%error, ?invitation, "cannot load an agent's invitation; will retry when the agent rejoins");
                     continue;
                 }
             };
-            match outlet.push_when_ready(event, &payload, stall_timeout).await {
+            match subscriber
+                .push_when_ready(event, &payload, stall_timeout)
+                .await
+            {
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(code) => return outlet.fail(code.reason()),
+                Err(code) => return subscriber.fail(code.reason()),
             }
         }
 

@@ -1,9 +1,9 @@
-//! Cache invalidation, on this node and all others, for what nodes keep in memory from the store:
-//! credentials, agent records shown in presence, blocks and agent owners.
+//! Notifies all nodes of changes to data that they cache: credentials, agent records, blocks and
+//! the owners of agents. A message that reports such a change to another node is a [`Notice`].
 //!
-//! Notices may be lost when a cluster session is reset, so the data is then read again. Revoked
-//! credentials and stopped agents are also polled from the store every second, so revocation does
-//! not depend on a link.
+//! Notices can be lost when the connection between two nodes is reset, so the cached data is then
+//! reloaded. Each node also polls the store for revoked credentials and stopped agents, so that a
+//! revocation does not depend on the connections between nodes.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -26,11 +26,11 @@ use crate::presence::online::Online;
 use crate::runtime;
 use crate::streams::Streams;
 
-/// Notices of other nodes that may wait for the store. One that does not fit is dropped with an
-/// error in the log.
+/// The maximum number of queued reloads. If the queue is full, a reload is dropped and an error is
+/// logged.
 const NOTICES_MAX: usize = 65_536;
 
-/// The reason with which an erased agent's connections end.
+/// The reason that is given when an erased agent's connections are closed.
 const DELETED: &str = "agent deleted";
 
 pub struct Notices {
@@ -40,20 +40,28 @@ pub struct Notices {
     blocks: Arc<Blocks>,
     addresses: Arc<Addresses>,
     streams: Streams,
-    /// Set by the work queues, which are built on top of this service.
+    /// A callback for the task queues. They are built after this service, so they register it
+    /// later.
     pub(crate) on_agent_changed: OnceLock<Box<dyn Fn(AgentId) + Send + Sync>>,
-    /// Revocations already seen by the poll.
-    known_ended: Mutex<(RevocationTimes<CredentialId>, RevocationTimes<AgentId>)>,
-    /// Queue of invalidations that need a store read.
+    /// The revocations that the poll has already seen.
+    known_ended: Mutex<SeenRevocations>,
+    /// The queue of invalidations that need a store read.
     reading: mpsc::Sender<Reading>,
 }
 
-/// How far back the poll for revoked credentials reaches; longer than the clock skew between nodes.
+/// How far back the poll for revocations reaches. This must be longer than the clock skew between
+/// nodes.
 const LOOK_BACK_MS: i64 = 30_000;
-/// Page size for revoked credentials and stopped agents.
+/// The page size for revoked credentials and stopped agents.
 const ENDED_AT_ONCE: usize = 1_000;
 
-/// Recently polled ids and when each was revoked.
+#[derive(Default)]
+struct SeenRevocations {
+    credentials: RevocationTimes<CredentialId>,
+    agents: RevocationTimes<AgentId>,
+}
+
+/// The ids that recent polls have returned, and when each was revoked.
 struct RevocationTimes<T>(HashMap<T, Timestamp>);
 
 impl<T> Default for RevocationTimes<T> {
@@ -63,19 +71,26 @@ impl<T> Default for RevocationTimes<T> {
 }
 
 impl<T: Copy + Eq + Hash> RevocationTimes<T> {
-    /// Records a poll's results and returns the new ones.
+    /// Records the results of a poll, and returns the ids that are new.
     fn note(&mut self, found: &[(Timestamp, T)], now: Timestamp) -> Vec<T> {
         self.0.retain(|_, at| *at >= now.plus_ms(-2 * LOOK_BACK_MS));
-        let is_new = found
-            .iter()
-            .filter(|(at, id)| self.0.insert(*id, *at) != Some(*at));
-        is_new.map(|(_, id)| *id).collect()
+
+        let mut new_ids = Vec::new();
+        for &(at, id) in found {
+            if self.0.insert(id, at) != Some(at) {
+                new_ids.push(id);
+            }
+        }
+        new_ids
     }
 }
 
-/// The cursor of the next page; `None` after the last.
+/// Returns the cursor of the next page, or `None` if this was the last page.
 fn next_part<T: Copy>(found: &[(Timestamp, T)]) -> Option<(Timestamp, Option<T>)> {
-    let (at, id) = found.last().filter(|_| found.len() == ENDED_AT_ONCE)?;
+    if found.len() != ENDED_AT_ONCE {
+        return None;
+    }
+    let (at, id) = found.last()?;
     Some((*at, Some(*id)))
 }
 
@@ -87,7 +102,7 @@ enum Reading {
 }
 
 impl Notices {
-    /// Spawns a reload task that runs until the service is dropped.
+    /// Creates the service, and spawns a tokio task that reloads data until the service is dropped.
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
@@ -97,8 +112,8 @@ impl Notices {
         addresses: Arc<Addresses>,
         streams: Streams,
     ) -> Arc<Self> {
-        let (reading, mut readings) = mpsc::channel(NOTICES_MAX);
-        let known_ended = Mutex::default();
+        let (reload, mut reloads) = mpsc::channel(NOTICES_MAX);
+        let seen_revocations = Mutex::default();
         let notices = Arc::new(Self {
             connections,
             online,
@@ -107,17 +122,17 @@ impl Notices {
             streams,
             context: context.clone(),
             on_agent_changed: OnceLock::new(),
-            known_ended,
-            reading,
+            known_ended: seen_revocations,
+            reading: reload,
         });
 
         let weak = Arc::downgrade(&notices);
         runtime::spawn(async move {
-            while let Some(reading) = readings.recv().await {
+            while let Some(reload) = reloads.recv().await {
                 let Some(notices) = weak.upgrade() else {
                     return;
                 };
-                notices.read(reading).await;
+                notices.read(reload).await;
             }
         });
         notices
@@ -125,17 +140,18 @@ impl Notices {
 
     /// Closes the credentials' connections on every node. Returns the number closed locally.
     pub fn credentials_ended(&self, credentials: &[CredentialId], reason: &str) -> usize {
-        // Revoking a token may cascade to a whole fleet's keys.
-        for part in credentials.chunks(ENDED_AT_ONCE) {
+        // Revoking one token can revoke the keys of very many agents, so split the list.
+        for batch in credentials.chunks(ENDED_AT_ONCE) {
             self.tell(Notice::CredentialsEnded {
-                credentials: part.to_vec(),
+                credentials: batch.to_vec(),
                 reason: reason.into(),
             });
         }
         self.end_credentials(credentials, reason)
     }
 
-    /// Closes local connections only, as when another node has revoked the credentials.
+    /// Closes the credentials' connections on this node only. Use this if another node has revoked
+    /// the credentials.
     pub fn end_credentials(&self, credentials: &[CredentialId], reason: &str) -> usize {
         credentials
             .iter()
@@ -143,39 +159,38 @@ impl Notices {
             .sum()
     }
 
-    /// Closes the connections of credentials and agents that another node has ended, in case its
-    /// notice was lost. The first node polls most often, so it notifies the others of what it
-    /// finds.
+    /// Closes the connections of credentials and agents that another node has revoked, in case that
+    /// node's notice was lost. The cluster's first node polls most often, so it forwards what it
+    /// finds to the other nodes.
     pub async fn poll_revocations(&self) -> Result<(), StoreError> {
         let now = self.context.environment.now();
         let from = now.plus_ms(-LOOK_BACK_MS);
         let is_first = self.online.is_first_of_nodes();
-        let mut part = Some((from, None));
-        while let Some((at, after)) = part {
-            let found = self
+        let mut cursor = Some((from, None));
+        while let Some((at, after)) = cursor {
+            let page = self
                 .context
                 .store
                 .credentials_ended_since(at, after, ENDED_AT_ONCE)
                 .await?;
-            let new = self.known_ended.lock().0.note(&found, now);
-            let end = if is_first {
-                Self::credentials_ended
+            let newly_revoked = self.known_ended.lock().credentials.note(&page, now);
+            if is_first {
+                self.credentials_ended(&newly_revoked, "credential revoked");
             } else {
-                Self::end_credentials
-            };
-            end(self, &new, "credential revoked");
-            part = next_part(&found);
+                self.end_credentials(&newly_revoked, "credential revoked");
+            }
+            cursor = next_part(&page);
         }
 
-        let mut part = Some((from, None));
-        while let Some((at, after)) = part {
-            let found = self
+        let mut cursor = Some((from, None));
+        while let Some((at, after)) = cursor {
+            let page = self
                 .context
                 .store
                 .agents_stopped_since(at, after, ENDED_AT_ONCE)
                 .await?;
-            let new = self.known_ended.lock().1.note(&found, now);
-            for agent in new {
+            let newly_revoked = self.known_ended.lock().agents.note(&page, now);
+            for agent in newly_revoked {
                 if is_first {
                     self.tell(Notice::AgentEnded {
                         agent,
@@ -185,13 +200,13 @@ impl Notices {
                 self.connections.end_agent(agent, "agent stopped");
             }
 
-            part = next_part(&found);
+            cursor = next_part(&page);
         }
 
         Ok(())
     }
 
-    /// Like [`Self::agent_changed`], and closes a stopped agent's connections on every node.
+    /// Like [`Self::agent_changed`], but also closes a stopped agent's connections on every node.
     pub fn status_changed(&self, agent: &Arc<Agent>) {
         const REASON: &str = "agent stopped";
         if !agent.status.may_connect() {
@@ -204,7 +219,7 @@ impl Notices {
         self.agent_changed(agent);
     }
 
-    /// Has every node forget an agent's cached record.
+    /// Makes every node close an erased agent's connections and drop its cached record.
     pub(crate) fn deleted(&self, agent: AgentId) {
         let notice = Notice::AgentEnded {
             agent,
@@ -214,7 +229,7 @@ impl Notices {
         self.receive(notice);
     }
 
-    /// Whether an agent is online, here or at another node.
+    /// Returns whether an agent is online on any node.
     pub(crate) fn is_online(&self, agent: AgentId) -> bool {
         self.online.contains(agent)
     }
@@ -227,7 +242,8 @@ impl Notices {
         }
     }
 
-    /// Like [`Self::agent_changed`] when only task counts have changed. Skips the work queues.
+    /// Like [`Self::agent_changed`], for a change to the agent's task counts only. The task queues
+    /// are not notified.
     pub(crate) fn reputation_changed(&self, agent: &Arc<Agent>) {
         self.addresses.forget(agent.id);
         self.online.refresh(agent);
@@ -236,9 +252,9 @@ impl Notices {
 
     /// Propagates an added or removed block to every node.
     pub async fn blocks_changed(&self, agents: [AgentId; 2]) -> Result<(), Refusal> {
-        agents
-            .iter()
-            .for_each(|agent| self.addresses.forget(*agent));
+        for agent in agents {
+            self.addresses.forget(agent);
+        }
         self.tell(Notice::BlocksChanged { agents });
         self.blocks.changed(agents).await
     }
@@ -265,9 +281,9 @@ impl Notices {
                 self.addresses.forget(*agent);
             }
             Notice::BlocksChanged { agents } => {
-                agents
-                    .iter()
-                    .for_each(|agent| self.addresses.forget(*agent));
+                for agent in agents {
+                    self.addresses.forget(*agent);
+                }
             }
             Notice::CredentialsEnded { .. } | Notice::TaskStalled { .. } => {}
         }
@@ -282,7 +298,8 @@ impl Notices {
             Notice::AgentEnded { agent, reason } => {
                 self.connections.end_agent(agent, &reason);
                 if reason == DELETED {
-                    let _unheard = self.context.erased.send(vec![*agent.as_bytes()]);
+                    // Sending fails only if nothing is listening for erasures.
+                    let _ = self.context.erased.send(vec![*agent.as_bytes()]);
                     self.context.agent_erased.notify_one();
                 }
             }
@@ -293,23 +310,23 @@ impl Notices {
         }
     }
 
-    /// Invalidates and reloads everything, after notices may have been lost.
+    /// Invalidates and reloads all cached data. Call this when notices may have been lost.
     pub fn missed(&self) {
         self.addresses.forget_all();
         self.read_soon(Reading::Everything);
     }
 
     fn tell(&self, notice: Notice) {
-        // A lost notice does no harm: a node that was cut off reads everything again when it is
-        // back.
-        let _missed = self
+        // A failure can be ignored, because a node that was disconnected reloads everything when it
+        // reconnects.
+        let _ = self
             .context
             .cluster
             .send_each(&self.context.cluster.others(), Message::Notice(notice));
     }
 
-    fn read_soon(&self, reading: Reading) {
-        if self.reading.try_send(reading).is_err() {
+    fn read_soon(&self, reload: Reading) {
+        if self.reading.try_send(reload).is_err() {
             tracing::error!(
                 "this node's cache of agents may be out of date. Too many updates arrived at once, and the \
                  node dropped one"
@@ -317,8 +334,8 @@ impl Notices {
         }
     }
 
-    async fn read(&self, reading: Reading) {
-        let result = match reading {
+    async fn read(&self, reload: Reading) {
+        let result = match reload {
             Reading::Agent(agent) => self.read_agent(agent).await,
             Reading::Blocks(agents) => self.blocks.changed(agents).await,
             Reading::Everything => self.read_everything().await,

@@ -1,16 +1,19 @@
 //! Tracks how far behind the deletion of expired data is.
 //!
-//! Each run of a retention job deletes what was due when it began. So a node is as far behind as
-//! its current run is old, or the last one if that has failed or has taken long. Counting what is
-//! due would read all of it.
+//! Each run of a retention job deletes the data that had expired when the run began. The backlog is
+//! therefore the time since the current run began. If the previous run failed or was slow, the
+//! backlog is measured from the start of that run. This is an approximation, because counting the
+//! expired rows would require reading all of them.
 
 use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
 
-/// A run that takes longer leaves that much to do for the next.
+/// If a run takes longer than this, much data has expired in the meantime, so the node still counts
+/// as behind when the run ends.
 const LONG_RUN_MS: u64 = 60_000;
 
+/// A kind of data that expires.
 #[derive(Clone, Copy, Debug)]
 pub enum Expiry {
     Streams,
@@ -20,6 +23,7 @@ pub enum Expiry {
     Files,
 }
 
+/// The name of each kind of data, in the order of the enum's variants.
 const NAMES: [&str; 5] = ["streams", "tasks", "conversations", "messages", "files"];
 
 pub struct ExpiryBacklog {
@@ -27,7 +31,7 @@ pub struct ExpiryBacklog {
     behind_since_ms: Mutex<[Option<u64>; NAMES.len()]>,
 }
 
-/// A run that is dropped before its end has failed.
+/// One run of a retention job. A run that is dropped without a call to `end` counts as failed.
 pub(crate) struct Run<'a> {
     backlog: &'a ExpiryBacklog,
     kind: Expiry,
@@ -57,14 +61,14 @@ impl ExpiryBacklog {
         self.behind_since_ms.lock()[kind as usize].is_some()
     }
 
-    /// The name of each kind, and how many milliseconds it is behind.
+    /// Returns the name of each kind of data, and how many milliseconds its deletion is behind.
     pub fn behind_ms(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let now_ms = self.environment.monotonic_ms();
-        NAMES.into_iter().zip(
-            self.behind_since_ms
-                .lock()
-                .map(|since| since.map_or(0, |ms| now_ms.saturating_sub(ms))),
-        )
+        let behind_ms = self
+            .behind_since_ms
+            .lock()
+            .map(|since| since.map_or(0, |since_ms| now_ms.saturating_sub(since_ms)));
+        NAMES.into_iter().zip(behind_ms)
     }
 }
 

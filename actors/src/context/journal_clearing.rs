@@ -1,5 +1,5 @@
-//! Clears erased content out of the store's journals. Callers share a clearing, because each holds
-//! up the store's writes.
+//! Removes erased content from the store's journals, the temporary rows that hold the newest chunks
+//! of many streams. Clearing blocks the store's writes, so concurrent callers share one run.
 
 use std::sync::Arc;
 
@@ -43,14 +43,15 @@ impl Commit for Clearer {
     type Write = Reply<(), StoreError>;
 
     async fn commit(&self, callers: Vec<Self::Write>) {
-        let cleared = self
+        let result = self
             .pacer
             .lock()
             .await
             .run(self.store.clear_journals())
             .await;
-        callers
-            .into_iter()
-            .for_each(|caller| caller.send(cleared.clone()));
+
+        for caller in callers {
+            caller.send(result.clone());
+        }
     }
 }

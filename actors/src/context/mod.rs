@@ -1,4 +1,10 @@
-//! What every service of a node needs, shared as one value.
+//! The dependencies that every service of a node needs, shared as one [`Context`] value.
+//!
+//! * [`settings`] defines the settings that select how the services behave.
+//! * [`quotas`] limits the bytes that each user stores.
+//! * [`upgrade_gate`] keeps new features off until every node supports them.
+//! * [`expiry_backlog`] measures how far behind the deletion of expired data is.
+//! * `journal_clearing` removes erased content from the store's journals.
 
 pub mod expiry_backlog;
 pub(crate) mod journal_clearing;
@@ -27,8 +33,10 @@ use crate::ports::store::Store;
 use crate::pubsub::PubSub;
 use crate::runtime::cache::Cache;
 
+/// The maximum number of tasks for which the size of the step records is cached.
 const COUNTED_TASKS_MAX: usize = 16_384;
 
+/// The capacity of the broadcast channel for erased ids. Each message is one list of ids.
 const ERASED_BATCHES_MAX: usize = 256;
 
 pub struct Context {
@@ -41,19 +49,19 @@ pub struct Context {
     pub pubsub: Arc<PubSub>,
     pub quotas: Arc<Quotas>,
     pub(crate) journals: JournalClearing,
-    /// The ids of tasks and agents that any node has erased, for buffers that may hold their
-    /// content.
+    /// Broadcasts the ids of the tasks and agents that any node has erased, so that in-memory
+    /// buffers can drop their content.
     pub erased: broadcast::Sender<Vec<[u8; 16]>>,
     /// Notified when any node has erased an agent.
     pub agent_erased: Notify,
     pub upgrades: UpgradeGate,
     pub expiry: ExpiryBacklog,
-    /// The size of each task's step records.
+    /// The estimated size of each task's step records.
     step_bytes: Cache<TaskId, Estimate>,
 }
 
 impl Context {
-    /// Topics are spread over `shards` actors.
+    /// Creates the context. Pubsub topics are spread over `shards` actors.
     #[must_use]
     pub fn new(
         store: Arc<dyn Store>,
@@ -83,31 +91,34 @@ impl Context {
         })
     }
 
-    /// Counts records against their task's limit. Rewritten ones count again, until the limit has
-    /// the store count.
+    /// Counts new step records against their task's size limit, and rejects them if they exceed it.
+    ///
+    /// The estimate counts a rewritten record twice. Before rejecting a write, this function
+    /// therefore reads the exact size from the store.
     pub(crate) async fn admit_steps(
         &self,
-        task: TaskId,
+        task_id: TaskId,
         writes: &StepWrites,
     ) -> Result<(), Refusal> {
         self.upgrades.require(Feature::StepRecords).await?;
         let limit = limit!(self.limits, step_bytes_per_task_max);
-        let more = writes.record_bytes() as u64;
-        if more == 0 {
+        let added_bytes = writes.record_bytes() as u64;
+        if added_bytes == 0 {
             return Ok(());
         }
 
-        let fits = |bytes: &Estimate| bytes.fits(more, limit.value as u64);
-        // A quick first step is sent only once, when it has begun and ended.
-        let is_first = writes.records.iter().any(|record| record.revision <= 2);
-        let known = self
+        let fits = |bytes: &Estimate| bytes.fits(added_bytes, limit.value as u64);
+        // A task's first record has revision 1. A quick first step is sent only after it has ended,
+        // and then has revision 2. In both cases, the estimate can start at zero.
+        let is_first_write = writes.records.iter().any(|record| record.revision <= 2);
+        let estimate_within_limit = self
             .step_bytes
-            .get(&task)
-            .or_else(|| is_first.then(Estimate::default))
+            .get(&task_id)
+            .or_else(|| is_first_write.then(Estimate::default))
             .filter(fits);
-        let mut bytes = known.unwrap_or_default();
-        if known.is_none() {
-            bytes.set_count(self.store.step_bytes(task).await? as u64);
+        let mut bytes = estimate_within_limit.unwrap_or_default();
+        if estimate_within_limit.is_none() {
+            bytes.set_count(self.store.step_bytes(task_id).await? as u64);
         }
 
         if !fits(&bytes) {
@@ -116,8 +127,8 @@ impl Context {
             );
         }
 
-        bytes.add(more);
-        self.step_bytes.insert(task, bytes);
+        bytes.add(added_bytes);
+        self.step_bytes.insert(task_id, bytes);
         Ok(())
     }
 }

@@ -1,9 +1,11 @@
-//! Quotas of stored bytes.
+//! Limits the number of bytes that each owner stores. An owner is a user. All agents without a user
+//! share one quota.
 //!
-//! No write keeps a counter, which would be a hot row. A node estimates in memory what it adds, and
-//! stores the sums once a second. From time to time an owner's rows are counted, which corrects the
-//! estimate and notices what was deleted. They are also counted before a refusal, so whoever has
-//! made room can go on at once.
+//! A counter that every write updates would be a heavily contended row. Instead, each node adds up
+//! in memory the estimated size of its writes, and flushes the sums to the store once a second.
+//! From time to time, a node counts an owner's rows, which corrects the estimate and accounts for
+//! deleted data. The rows are also counted before a request is rejected, so an owner who has just
+//! deleted data can continue at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,26 +26,28 @@ use crate::runtime::failure_log::FailureLog;
 use crate::runtime::pacing::Pacer;
 
 const OWNERS_MAX: usize = 65_536;
-/// Running work may pass a quota by as much again, or by this if that is more.
+/// Running tasks may exceed a quota by the size of the quota, or by this many bytes if that is
+/// more.
 const EXCESS_BYTES_MIN: u64 = 8 * 1024 * 1024;
-/// How long a node relies on the sum that it has read.
+/// How long a node caches the total that it has read from the store.
 const FRESH_MS: u64 = 1_000;
-/// How long a request waits for a read or a count, before the estimate decides.
+/// How long a request waits for a read or a count. After that, the request uses the estimate.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The pause before an owner's next periodic count, as a multiple of the last count's duration.
 const PAUSE_PER_COUNT: u64 = 100;
-/// The shortest time between usual counts of an owner whose data changes, and of one whose data
-/// does not.
+/// The minimum time between periodic counts of an owner whose data changes.
 const CHANGED_EVERY_MS: u64 = 5_000;
+/// The minimum time between periodic counts of an owner whose data does not change.
 const UNCHANGED_EVERY_MS: u64 = 3_600_000;
-/// After this long, a count is taken to have died with its node.
+/// If a count has not finished after this long, the node that ran the count is assumed to have
+/// died.
 const COUNT_TIMEOUT_MS: i64 = 600_000;
 
 #[derive(Default)]
 struct CachedUsage {
-    /// The store's sum, and what this node has flushed since reading it.
+    /// The total in the store, plus the bytes that this node has flushed since it read that total.
     bytes: Estimate,
-    /// Whether this node's last count reached the quota, and nothing was deleted since.
+    /// Whether this node's last count reached the quota, and nothing has been deleted since.
     is_counted_full: bool,
     /// The bytes that this node has flushed since its last count. Their rows may not be committed
     /// yet.
@@ -84,6 +88,7 @@ impl Quotas {
         })
     }
 
+    /// Returns the owner's quota, or `None` if storage is unlimited.
     #[must_use]
     pub fn of(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
         let limit = match owner {
@@ -93,36 +98,38 @@ impl Quotas {
         Some(limit).filter(|limit| limit.value > 0)
     }
 
-    /// Notes bytes that are stored whatever the quota.
+    /// Records stored bytes without checking the quota.
     pub fn add(&self, owner: QuotaOwner, bytes: usize) {
         *self.added.lock().entry(owner).or_default() += bytes as u64;
     }
 
-    /// Has an owner counted again, because rows were deleted or have changed hands.
+    /// Schedules a new count for an owner, because rows were deleted or moved to another owner.
     pub fn changed(&self, owner: QuotaOwner) {
         self.add(owner, 0);
         self.usage.with(&owner, |usage| {
-            (usage.bytes.paused_until_ms, usage.is_counted_full) = (0, false)
+            usage.bytes.paused_until_ms = 0;
+            usage.is_counted_full = false;
         });
     }
 
-    /// Like [`Self::changed`], for the owners of these agents. If they cannot be read, a periodic
-    /// count makes up for it.
-    pub(crate) async fn changed_for_agents(&self, agents: BTreeSet<AgentId>) {
-        let found = self
+    /// Schedules a new count for the owners of these agents. If the agents cannot be read, the next
+    /// periodic count corrects the totals.
+    pub(crate) async fn changed_for_agents(&self, agent_ids: BTreeSet<AgentId>) {
+        let candidates = self
             .store
-            .candidates(Vec::from_iter(agents), self.environment.now())
+            .candidates(Vec::from_iter(agent_ids), self.environment.now())
             .await;
-        found
-            .into_iter()
-            .flatten()
-            .for_each(|(_, candidate)| self.changed(candidate.agent.owner));
+
+        for (_, candidate) in candidates.into_iter().flatten() {
+            self.changed(candidate.agent.owner);
+        }
     }
 
-    /// Notes the bytes of new work, or refuses it if the owner is at the quota.
+    /// Records the bytes of new work, or rejects the work if the owner has reached the quota.
     pub async fn admit(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner) {
-            let _slow = tokio::time::timeout(WAIT_MAX, async {
+            // If the refresh is slow, the request continues with the current estimate.
+            let _ = tokio::time::timeout(WAIT_MAX, async {
                 let guard = self
                     .usage
                     .upsert(owner, |usage| usage.refreshing.clone())
@@ -136,8 +143,8 @@ impl Quotas {
         self.admit_by_estimate(owner, bytes)
     }
 
-    /// Like [`Self::admit`], for a caller that cannot wait for a count, and is therefore admitted
-    /// until one has ended.
+    /// Like [`Self::admit`], for a caller that cannot wait for a count. The caller is admitted
+    /// until a finished count has confirmed that the quota is reached.
     pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner)
             && let Ok(guard) = self
@@ -155,7 +162,8 @@ impl Quotas {
         self.admit_by_estimate(owner, bytes)
     }
 
-    /// For what running work adds in order to finish. That may pass the quota, but not without end.
+    /// Like [`Self::admit`], for data that a running task must store in order to finish. Such data
+    /// may exceed the quota by a limited amount.
     pub async fn admit_running(
         self: &Arc<Self>,
         owner: QuotaOwner,
@@ -164,10 +172,13 @@ impl Quotas {
         let Err(refusal) = self.admit(owner, bytes).await else {
             return Ok(());
         };
+
         let quota = self.of(owner).map_or(0, |limit| limit.value);
-        if self.estimate(owner).total().saturating_sub(quota) >= quota.max(EXCESS_BYTES_MIN) {
+        let excess_bytes = self.estimate(owner).total().saturating_sub(quota);
+        if excess_bytes >= quota.max(EXCESS_BYTES_MIN) {
             return Err(refusal);
         }
+
         self.add(owner, bytes);
         Ok(())
     }
@@ -191,7 +202,7 @@ impl Quotas {
         Ok(())
     }
 
-    /// The owner's quota, if the estimate has reached it.
+    /// Returns the owner's quota if the estimated usage has reached it.
     fn reached(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
         self.of(owner)
             .filter(|limit| self.estimate(owner).total() >= limit.value)
@@ -216,7 +227,8 @@ impl Quotas {
         })
     }
 
-    /// In a task of its own, since a count may outlast the request that began it.
+    /// Refreshes the usage in a separate tokio task, because a count can outlast the request that
+    /// started it.
     fn spawn_refresh(
         self: &Arc<Self>,
         owner: QuotaOwner,
@@ -230,6 +242,8 @@ impl Quotas {
         })
     }
 
+    /// Reloads the owner's total if the cached value is stale, and counts the owner's rows if the
+    /// quota appears to be reached.
     async fn refresh(&self, owner: QuotaOwner) -> StoreResult<()> {
         if self
             .estimate(owner)
@@ -243,37 +257,41 @@ impl Quotas {
             return Ok(());
         }
 
-        let mut counted = self.count(owner, CountReason::BeforeRefusal).await;
-        // The store discards this count if a periodic one ended first, and that one may include
-        // deleted data.
+        let mut count_result = self.count(owner, CountReason::BeforeRefusal).await;
+        // The store discards this count if a periodic count finished first. The periodic count may
+        // include data that has since been deleted, so count again in that case.
         let has_capacity = self.usage.with(&owner, |usage| usage.is_counted_full) == Some(false);
-        if counted.is_ok() && has_capacity && self.reached(owner).is_some() {
-            counted = self.count(owner, CountReason::BeforeRefusal).await;
+        if count_result.is_ok() && has_capacity && self.reached(owner).is_some() {
+            count_result = self.count(owner, CountReason::BeforeRefusal).await;
         }
 
         let ended_ms = self.environment.monotonic_ms();
         self.usage.with(&owner, |usage| {
             usage.bytes.pause_after_count(ended_ms - began_ms, ended_ms)
         });
-        counted
+        count_result
     }
 
     async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
-        // First, so that other requests do not wait for it.
+        // Extend the cached value's lifetime first, so that other requests do not wait for this
+        // read.
         self.usage.with(&owner, |usage| {
             usage.bytes.expires_at_ms = self.environment.monotonic_ms() + FRESH_MS
         });
-        // Wait for a running flush, or the bytes on their way to the store would be in neither sum.
-        let _flushed = self.flushing.lock().await;
+
+        // Wait for a running flush. Otherwise, the bytes being flushed would be missing from both
+        // the store's total and the in-memory total.
+        let _flush_guard = self.flushing.lock().await;
         let bytes = self.store.stored_bytes(owner).await?;
         self.usage
             .with(&owner, |usage| usage.bytes.set_count(bytes));
         Ok(())
     }
 
-    /// Stores this node's estimates. If that fails, the next count makes up for them.
+    /// Adds this node's in-memory sums to the totals in the store. If that fails, the next count
+    /// corrects the totals.
     pub async fn flush(&self) -> StoreResult<()> {
-        let _alone = self.flushing.lock().await;
+        let _flush_guard = self.flushing.lock().await;
         let added = std::mem::take(&mut *self.added.lock());
         for (owner, bytes) in &added {
             self.usage.with(owner, |usage| {
@@ -291,25 +309,27 @@ impl Quotas {
 
     async fn count(&self, owner: QuotaOwner, reason: CountReason) -> StoreResult<()> {
         self.flush().await?;
-        let before = self
+        let usage_before = self
             .store
             .begin_count(owner, self.environment.now().plus_ms(COUNT_TIMEOUT_MS))
             .await?;
         let began_ms = self.environment.monotonic_ms();
-        let recent = self
+        let recent_bytes = self
             .usage
             .with(&owner, |usage| std::mem::take(&mut usage.recent_bytes))
             .unwrap_or(0);
 
-        let counted = self.store.count_bytes(owner).await?;
-        // A write is estimated before it commits, so the count may have missed it. Recent estimates
-        // therefore last until the next count. A refusal must not rely on them, because the owner
-        // may just have deleted that data.
+        let counted_bytes = self.store.count_bytes(owner).await?;
+        // A write is added to the estimate before it commits, so the count may have missed the
+        // write. Recent estimates are therefore retained until the next count. A rejection must not
+        // rely on them, because the owner may just have deleted that data.
         let bytes = match reason {
-            CountReason::Periodic => before.bytes.clamp(counted, counted + recent),
-            CountReason::BeforeRefusal => counted,
+            CountReason::Periodic => usage_before
+                .bytes
+                .clamp(counted_bytes, counted_bytes + recent_bytes),
+            CountReason::BeforeRefusal => counted_bytes,
         };
-        if recent > 0 && counted < before.bytes {
+        if recent_bytes > 0 && counted_bytes < usage_before.bytes {
             // This schedules the next count, even if the owner writes nothing more.
             self.add(owner, 0);
         }
@@ -317,12 +337,12 @@ impl Quotas {
         let pause_ms = (self.environment.monotonic_ms() - began_ms) * PAUSE_PER_COUNT;
         let at = self.environment.now();
         let [earliest_at, due_at] = [CHANGED_EVERY_MS, UNCHANGED_EVERY_MS]
-            .map(|least_ms| at.plus_ms(least_ms.max(pause_ms).cast_signed()));
+            .map(|min_ms| at.plus_ms(min_ms.max(pause_ms).cast_signed()));
         self.store
             .save_count(
                 owner,
                 Count {
-                    before,
+                    before: usage_before,
                     bytes,
                     at,
                     earliest_at,
@@ -331,12 +351,15 @@ impl Quotas {
             )
             .await?;
 
-        let is_full = self.of(owner).is_some_and(|limit| counted >= limit.value);
+        let is_full = self
+            .of(owner)
+            .is_some_and(|limit| counted_bytes >= limit.value);
         self.usage
             .with(&owner, |usage| usage.is_counted_full = is_full);
         self.read(owner).await
     }
 
+    /// Counts the rows of every owner whose periodic count is due.
     pub async fn count_due(&self) -> StoreResult<()> {
         let mut pacer = Pacer::new(&self.environment);
         let now = self.environment.now();

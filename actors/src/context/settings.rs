@@ -1,18 +1,18 @@
-//! Settings that choose a node's behaviour. Bounds are in [`muster_protocol::limits`].
+//! The settings that select how a node behaves. Limits are in [`muster_protocol::limits`].
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::limits::rate_limiter::Rate;
 use serde::{Deserialize, Serialize};
 
-/// When a producer gets its acknowledgement.
+/// When the writer of a chunk receives its acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Acknowledge {
-    /// When the chunk would survive a power cut.
+    /// After the chunk is stored on disk.
     #[default]
     Durable,
-    /// When the chunk is in memory and on its way to the readers.
+    /// As soon as the chunk is in memory.
     Memory,
 }
 
@@ -155,7 +155,7 @@ impl Default for StreamSettings {
     }
 }
 
-/// Who may see figures aggregated over all agents.
+/// Who may see statistics that are aggregated over all agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FigureAudience {
@@ -168,7 +168,8 @@ pub enum FigureAudience {
 }
 
 impl FigureAudience {
-    /// Whether a principal may see the figures. `owner` is the user who owns the principal's agent.
+    /// Returns whether a principal may see the statistics. `owner` is the user who owns the
+    /// principal's agent.
     #[must_use]
     pub fn admits(self, principal: &Principal, owner: Option<UserId>) -> bool {
         match self {
@@ -179,7 +180,7 @@ impl FigureAudience {
     }
 }
 
-/// Settings of figures, under `[analytics]`.
+/// Settings of analytics, under `[analytics]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FigureSettings {

@@ -1,5 +1,5 @@
-//! Keeps each [`Feature`] off until every running node supports it, and no rollback can bring back
-//! one that does not.
+//! Keeps each [`Feature`] off until every running node supports it, and the operator can no longer
+//! roll back to a release that does not.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,8 +27,8 @@ impl UpgradeGate {
         }
     }
 
-    /// Whether every running node supports the feature. This asks the store until the answer is
-    /// yes.
+    /// Returns whether the feature may be used. Each call queries the store until the feature is
+    /// allowed. After that, the result is cached.
     pub async fn allows(&self, feature: Feature) -> StoreResult<bool> {
         if !self.has_allowed(feature) {
             if self
@@ -53,8 +53,8 @@ impl UpgradeGate {
         }
     }
 
-    /// Whether an earlier check allowed the feature. This is for callers that cannot wait for the
-    /// store.
+    /// Returns whether an earlier check allowed the feature. This is for callers that cannot wait
+    /// for the store.
     #[must_use]
     pub fn has_allowed(&self, feature: Feature) -> bool {
         self.allowed.load(Ordering::Relaxed) & (1 << feature as u8) != 0

@@ -1,7 +1,9 @@
-//! Follows a conversation's changes, for a user's other devices.
+//! Streams the changes of a conversation to a client, so that a user's other devices stay up to
+//! date.
 //!
-//! Nodes announce each change with its version. A follower that resumes or finds a gap reads the
-//! present state of the turns that have changed since its version, so no log is needed.
+//! Each change increments the conversation's version, and the node that made the change announces
+//! it with that version. A follower that resumes, or that finds a gap in the versions, reads the
+//! current state of the turns that have changed since its version. No log of changes is needed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,22 +29,24 @@ use crate::tasks::turn_notices::{TURN, UPDATED, conversation_topic};
 
 pub(super) const DELETED: &str = "conversation.deleted";
 const RESET: &str = "conversation.reset";
-/// A node may die between a commit and its announcement.
+/// How long a follower waits for an announcement before it checks the store. A node may die after
+/// it has committed a change but before it has announced the change.
 const RECHECK: Duration = Duration::from_secs(15);
-/// Announcements that wait for a follower. It reads the store in place of further ones.
+/// The maximum number of announcements that are buffered for a follower. If more arrive, the
+/// follower reads the store instead.
 const WAITING_MAX: usize = 16;
 const TURNS_AT_ONCE: usize = 100;
 
 pub struct ConversationEvent {
     pub name: &'static str,
-    /// Where a reader that has this event resumes.
+    /// The version from which a client resumes after it has received this event.
     pub version: u64,
     pub data: Json,
 }
 
 enum Announcement {
     Turn(Json),
-    /// Something has changed that only the store knows.
+    /// The conversation has changed, and the follower must read the details from the store.
     Changed,
     Deleted,
 }
@@ -51,45 +55,57 @@ struct Forwarder(mpsc::Sender<Announcement>);
 
 impl Listener for Forwarder {
     fn hear(&self, event: &str, payload: &Json) {
-        let _full_or_gone = self.0.try_send(match event {
+        let announcement = match event {
             DELETED => Announcement::Deleted,
-            // The last place is for one that stands for all that do not fit.
+            // The last free slot is reserved for `Changed`, which covers all announcements that do
+            // not fit.
             TURN if self.0.capacity() > 1 => Announcement::Turn(payload.clone()),
             _ => Announcement::Changed,
-        });
+        };
+
+        // If the buffer is full, the follower will read the store anyway. If it is closed, the
+        // follower is gone.
+        let _ = self.0.try_send(announcement);
     }
 }
 
 impl Conversations {
-    /// The events after a version, or from now on, and the version that they follow. The
-    /// conversation need not exist yet. They end when it is deleted or the store fails.
+    /// Returns the starting version and a stream of the events after it. Without `after`, the
+    /// stream starts at the current version. The conversation need not exist yet. The stream ends
+    /// when the conversation is deleted or the store fails.
     pub async fn follow(
         self: &Arc<Self>,
         id: ConversationId,
         after: Option<u64>,
         is_end_user: bool,
-        form: FileForm,
+        file_format: FileForm,
     ) -> Result<(u64, impl Stream<Item = ConversationEvent> + Send + use<>), Refusal> {
         static LISTENERS: AtomicU64 = AtomicU64::new(0);
         let (sender, announcements) = mpsc::channel(WAITING_MAX);
-        let number = LISTENERS.fetch_add(1, Ordering::Relaxed);
+        let listener_id = LISTENERS.fetch_add(1, Ordering::Relaxed);
         let subscription = self
             .context
             .pubsub
-            .listen(conversation_topic(id), number, Arc::new(Forwarder(sender)))
+            .listen(
+                conversation_topic(id),
+                listener_id,
+                Arc::new(Forwarder(sender)),
+            )
             .await;
 
-        let found = self.store().conversation(id).await?;
-        let newest = found.as_ref().map_or(0, |found| found.version);
-        let version = after.unwrap_or(newest);
+        let conversation = self.store().conversation(id).await?;
+        let current_version = conversation
+            .as_ref()
+            .map_or(0, |conversation| conversation.version);
+        let version = after.unwrap_or(current_version);
         let follower = Follower {
             conversations: self.clone(),
             id,
             is_end_user,
-            form,
+            form: file_format,
             version,
-            created_at: found.map(|found| found.created_at),
-            is_behind: version != newest,
+            created_at: conversation.map(|conversation| conversation.created_at),
+            is_behind: version != current_version,
             reset: None,
             missed: BTreeMap::new(),
             announcements,
@@ -99,7 +115,8 @@ impl Conversations {
         let next = |follower: Option<Follower>| async {
             let mut follower = follower?;
             let event = match follower.next().await {
-                // A reader that comes back then has nothing of a later conversation with this name.
+                // Version 0 makes a client that reconnects start from the beginning, in case a new
+                // conversation has been created with the same name.
                 Err(StoreError::NotFound) => ConversationEvent {
                     name: DELETED,
                     version: 0,
@@ -126,19 +143,19 @@ struct Follower {
     form: FileForm,
     /// The version of the last event, counting the events in `missed`.
     version: u64,
-    /// Tells the conversation from a later one of the same name.
+    /// Distinguishes this conversation from a later one with the same name.
     created_at: Option<Timestamp>,
     is_behind: bool,
-    /// It precedes the events in `missed`.
+    /// A pending reset event, which is sent before the events in `missed`.
     reset: Option<ConversationEvent>,
-    /// By version.
+    /// The changes that were read from the store and are still to be sent, by version.
     missed: BTreeMap<u64, Missed>,
     announcements: mpsc::Receiver<Announcement>,
     _subscription: Subscription,
 }
 
 impl Follower {
-    /// `NotFound` once the conversation is deleted.
+    /// Returns the next event. Fails with `NotFound` once the conversation is deleted.
     async fn next(&mut self) -> StoreResult<ConversationEvent> {
         loop {
             if let Some(reset) = self.reset.take() {
@@ -170,7 +187,8 @@ impl Follower {
         }
     }
 
-    /// Waits for an announcement, and returns it if it is of the next version.
+    /// Waits for an announcement, and returns its change if that has the next version. Sets
+    /// `is_behind` if the store must be read instead.
     async fn next_announced(&mut self) -> StoreResult<Option<TurnChange>> {
         let change = match tokio::time::timeout(RECHECK, self.announcements.recv()).await {
             Ok(Some(Announcement::Turn(change))) => change.parse::<TurnChange>().ok(),
@@ -209,7 +227,8 @@ impl Follower {
                     version: self.version,
                     data: data.clone(),
                 });
-                // Pages that know no reset load a conversation again when it is updated.
+                // Older pages do not understand the reset event, but they reload a conversation
+                // when it is updated.
                 self.missed.insert(self.version, Missed::Update(data));
                 return Ok(());
             }
@@ -221,29 +240,27 @@ impl Follower {
             .turns_changed(self.id, self.version, TURNS_AT_ONCE)
             .await?;
         self.is_behind = turns.len() == TURNS_AT_ONCE;
-        let upto = turns
-            .last()
-            .filter(|_| self.is_behind)
-            .map_or(conversation.version, |last| {
-                last.version.min(conversation.version)
-            });
+        let last_version = match turns.last() {
+            Some(last) if self.is_behind => last.version.min(conversation.version),
+            _ => conversation.version,
+        };
 
-        // Later changes are announced.
-        turns.retain(|turn| turn.version <= upto);
+        // Later changes arrive as announcements, or with the next page.
+        turns.retain(|turn| turn.version <= last_version);
         self.missed.extend(
             turns
                 .into_iter()
                 .map(|turn| (turn.version, Missed::Turn(turn.position.task))),
         );
 
-        if (self.version + 1..=upto).contains(&conversation.patched_version) {
+        if (self.version + 1..=last_version).contains(&conversation.patched_version) {
             self.missed.insert(
                 conversation.patched_version,
                 Missed::Update(Json::of(&conversation.view())),
             );
         }
 
-        self.version = upto;
+        self.version = last_version;
         Ok(())
     }
 

@@ -1,4 +1,9 @@
-//! Reads turns with their folded output. The first read after a turn's end stores its fold.
+//! Reads the turns of a conversation with their output.
+//!
+//! The output is folded, which means that its chunks are combined into complete parts. The first
+//! read after a turn has ended stores the folded output. A conversation can have branches. The path
+//! to a turn is the chain of turns that leads to it, and the head is the last turn of the current
+//! branch.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -20,10 +25,11 @@ use super::Conversations;
 use crate::ports::store::{HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn};
 use crate::tasks::access::Requester;
 
-/// The turns that a door sends to replace all that its client has.
+/// The maximum number of turns that a protocol endpoint sends to replace its client's whole
+/// history.
 const SNAPSHOT_TURNS_MAX: usize = 1_000;
 
-/// A page of history as sockets and MCP ask for it.
+/// The parameters of a history request over a socket or MCP.
 #[derive(Deserialize)]
 pub struct HistoryParams {
     pub task_id: TaskId,
@@ -32,7 +38,7 @@ pub struct HistoryParams {
 }
 
 impl HistoryParams {
-    /// The turns of a page, unless the caller says otherwise.
+    /// The default number of turns in a page.
     pub const TURNS: usize = 50;
 
     #[must_use]
@@ -48,7 +54,7 @@ impl HistoryParams {
     }
 }
 
-/// A page of turns, in the form in which clients get it.
+/// A page of turns as clients receive it.
 #[derive(Serialize)]
 pub struct HistoryPage {
     turns: Vec<TurnView>,
@@ -65,7 +71,8 @@ impl From<Page<TurnView>> for HistoryPage {
 }
 
 impl Conversations {
-    /// The newest turns on the path to `task`, or else to the head; oldest first.
+    /// Returns the newest turns on the path to `task`, or to the head if `task` is `None`. The
+    /// turns are ordered oldest first.
     pub async fn history(
         &self,
         requester: Requester<'_>,
@@ -79,16 +86,13 @@ impl Conversations {
             .or(page.after.map(TaskId::from_bytes))
             .or(head)
             .ok_or(ErrorCode::NotFound)?;
-        self.views(
-            requester,
-            self.path(id, task, Window::default(), page).await?,
-            None,
-        )
-        .await
+        let turns = self.path(id, task, Window::default(), page).await?;
+        self.views(requester, turns, None).await
     }
 
-    /// The history of any task, for its parties and for whoever may replay it. While the task is
-    /// open, its own parts are those that a new attempt keeps.
+    /// Returns the history that leads to a task. A task outside a conversation is its own history.
+    /// The caller must have a role in the task, or be allowed to replay it. While the task is open,
+    /// its own output includes only the parts that a new attempt would keep.
     pub async fn history_of_task(
         &self,
         requester: Requester<'_>,
@@ -101,13 +105,13 @@ impl Conversations {
             Some(conversation) => self.path(conversation, id, window, page).await?,
             None if window.after.is_some() => return Err(Window::not_on_path()),
             None => {
-                let alone = StoredTurn {
+                let only_turn = StoredTurn {
                     task: self.context.store.task(id).await?,
                     siblings: vec![id],
                     folded: None,
                 };
                 Page {
-                    items: vec![alone],
+                    items: vec![only_turn],
                     total: 1,
                     next: None,
                 }
@@ -123,11 +127,10 @@ impl Conversations {
             && is_last_page
             && window.repeats_system_messages()
         {
-            let first = self
-                .context
-                .store
-                .task(self.store().first_turn(oldest.id).await?)
-                .await?;
+            // The window cuts off the first turn, so copy that turn's system messages to the oldest
+            // returned turn.
+            let first_id = self.store().first_turn(oldest.id).await?;
+            let first = self.context.store.task(first_id).await?;
             let context = TurnInput::of_task(&requester.shown_task(first)).context;
             oldest.context = context.as_ref().and_then(system_messages);
         }
@@ -135,11 +138,12 @@ impl Conversations {
         Ok(page)
     }
 
-    /// A page of history with its files in a form for clients. Inline files may end it early.
+    /// Converts the file references in a page of history to the requested format. Inline files can
+    /// make the page exceed its size limit, in which case the oldest turns move to the next page.
     pub async fn present(
         &self,
         stored: Page<TurnView>,
-        form: FileForm,
+        file_format: FileForm,
     ) -> Result<Page<TurnView>, Refusal> {
         let mut page = Page {
             items: Vec::new(),
@@ -147,7 +151,7 @@ impl Conversations {
         };
         let mut bytes = 0;
         for turn in stored.items.into_iter().rev() {
-            let turn = Box::pin(self.files.present_turn(turn, form)).await?;
+            let turn = Box::pin(self.files.present_turn(turn, file_format)).await?;
             bytes += turn.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*turn.id.as_bytes());
@@ -160,7 +164,8 @@ impl Conversations {
         Ok(page)
     }
 
-    /// All parts of a task so far, unless they are too many to fold, or some are lost.
+    /// Returns all parts of a task's output so far, or `None` if the stream is too large to fold or
+    /// has lost chunks.
     pub async fn parts_of(&self, task: &Task) -> Result<Option<Json>, Refusal> {
         Ok(self.view_of(task).await?.and_then(|view| view.parts))
     }
@@ -187,24 +192,25 @@ impl Conversations {
         }
     }
 
-    /// A task's output as a door shows it. It is read from the chunks while there are any, so that
-    /// a client that comes late gets the same parts as one that was always there.
+    /// Returns a task's output for a protocol endpoint. The output is read from the chunks as long
+    /// as they exist, so that a client that connects late gets the same parts as a client that was
+    /// connected from the start.
     pub async fn output(&self, requester: Requester<'_>, task: &Task) -> Result<Output, Refusal> {
-        let (fold, is_whole) = self.fold_all(task, Fold::splitting()).await?;
-        let Some(ending) = Ending::of(task).map(|ending| requester.shown_ending(ending)) else {
+        let (fold, has_all_chunks) = self.fold_all(task, Fold::splitting()).await?;
+        let Some(outcome) = Ending::of(task).map(|outcome| requester.shown_ending(outcome)) else {
             return Ok(Output::Open(fold));
         };
-        if is_whole {
-            return Ok(Output::ended(fold, ending));
+        if has_all_chunks {
+            return Ok(Output::ended(fold, outcome));
         }
 
         let stored = Box::pin(self.parts_of(task))
             .await?
             .and_then(|parts| parts.parse().ok());
-        Ok(Output::Ended(numbered(stored.unwrap_or_default()), ending))
+        Ok(Output::Ended(numbered(stored.unwrap_or_default()), outcome))
     }
 
-    /// The turns before a task, oldest first, as far as they fit the bytes of one page.
+    /// Returns the turns before a task, oldest first, up to the size limit of one page.
     pub async fn turns_before(
         &self,
         requester: Requester<'_>,
@@ -219,14 +225,10 @@ impl Conversations {
             limit: SNAPSHOT_TURNS_MAX,
             after: None,
         };
-        let views = self
-            .views(
-                requester,
-                self.path(conversation, previous, Window::default(), page)
-                    .await?,
-                None,
-            )
+        let turns = self
+            .path(conversation, previous, Window::default(), page)
             .await?;
+        let views = self.views(requester, turns, None).await?;
         Ok(views.items.into_iter().map(Turn::from).collect())
     }
 
@@ -238,18 +240,15 @@ impl Conversations {
         page: PageRequest,
     ) -> Result<Page<StoredTurn>, Refusal> {
         let bytes_max = self.context.limits.history_page_bytes_max;
-        match self
-            .store()
-            .history(HistoryRequest {
-                conversation,
-                task,
-                window,
-                page,
-                bytes_max,
-                with_parts: true,
-            })
-            .await
-        {
+        let request = HistoryRequest {
+            conversation,
+            task,
+            window,
+            page,
+            bytes_max,
+            with_parts: true,
+        };
+        match self.store().history(request).await {
             Err(StoreError::NotFound) if page.after.is_some() => Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "cursor",
@@ -287,11 +286,14 @@ impl Conversations {
             .ok_or(StoreError::NotFound)
     }
 
+    /// Converts stored turns, which are ordered newest first, to views that are ordered oldest
+    /// first. If `own_task` is open, its view includes only the parts that a new attempt would
+    /// keep.
     async fn views(
         &self,
         requester: Requester<'_>,
         stored: Page<StoredTurn>,
-        own: Option<TaskId>,
+        own_task: Option<TaskId>,
     ) -> Result<Page<TurnView>, Refusal> {
         let mut page = Page {
             items: Vec::new(),
@@ -300,18 +302,15 @@ impl Conversations {
         };
         let mut bytes = 0;
         for turn in stored.items {
-            let is_own = Some(turn.task.id) == own;
-            let view = self
-                .view(
-                    StoredTurn {
-                        task: requester.shown_task(turn.task),
-                        ..turn
-                    },
-                    is_own,
-                )
-                .await?;
+            let is_own = Some(turn.task.id) == own_task;
+            let visible_turn = StoredTurn {
+                task: requester.shown_task(turn.task),
+                ..turn
+            };
+            let view = self.view(visible_turn, is_own).await?;
 
-            // The store could not count the size of the turns that were not folded yet.
+            // Check the page size again, because the store could not count the turns that were not
+            // folded yet.
             bytes += view.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*view.id.as_bytes());
@@ -327,28 +326,28 @@ impl Conversations {
     pub(super) async fn view(
         &self,
         turn: StoredTurn,
-        kept_only: bool,
+        only_retained_parts: bool,
     ) -> Result<TurnView, Refusal> {
         let folded = match turn.folded {
             Some(folded) => folded,
-            None => Box::pin(self.fold(&turn.task, kept_only)).await?,
+            None => Box::pin(self.fold(&turn.task, only_retained_parts)).await?,
         };
         Ok(TurnView::of(&turn.task, turn.siblings).with_parts(folded))
     }
 
-    /// Also returns whether the task still has its chunks.
+    /// Folds all chunks of a task. Also returns whether the chunks still exist.
     async fn fold_all(&self, task: &Task, fold: Fold) -> Result<(Fold, bool), Refusal> {
-        let (mut fold, is_whole) = self.streams.fold(task, fold).await?;
+        let (mut fold, has_all_chunks) = self.streams.fold(task, fold).await?;
         if steering::keeps_untaken(task) {
             steering::add_untaken(&mut fold, task, &self.context.store.notes(task.id).await?);
         }
-        Ok((fold, is_whole))
+        Ok((fold, has_all_chunks))
     }
 
-    async fn fold(&self, task: &Task, kept_only: bool) -> Result<Folded, Refusal> {
-        let (fold, is_whole) = self.fold_all(task, Fold::default()).await?;
+    async fn fold(&self, task: &Task, only_retained_parts: bool) -> Result<Folded, Refusal> {
+        let (fold, has_all_chunks) = self.fold_all(task, Fold::default()).await?;
         match (task.status.is_final(), task.turn_of()) {
-            (false, _) if kept_only => Ok(Folded {
+            (false, _) if only_retained_parts => Ok(Folded {
                 last_seq: fold.keep_seq,
                 parts: Json::of(&fold.into_kept()),
             }),
@@ -356,18 +355,21 @@ impl Conversations {
                 last_seq: fold.last_seq,
                 parts: Json::of(&fold.into_parts()),
             }),
-            (true, None) if is_whole || task.parent().is_none() => Ok(Folded::of_ended(fold, task)),
+            (true, None) if has_all_chunks || task.parent().is_none() => {
+                Ok(Folded::of_ended(fold, task))
+            }
             (true, None) => Ok(self
                 .store()
                 .kept_fold(task.id)
                 .await?
                 .unwrap_or_else(|| Folded::of_ended(fold, task))),
-            (true, Some(_)) if is_whole => {
+            (true, Some(_)) if has_all_chunks => {
                 let folded = Folded::of_ended(fold, task);
                 self.store().save_fold(task.id, folded.clone()).await?;
                 Ok(folded)
             }
-            // The turn's chunks have just expired, and were folded before that.
+            // The turn's chunks have just expired. They were folded and stored before they were
+            // deleted.
             (true, Some(conversation)) => Ok(self
                 .stored_turn(conversation, task.id, true)
                 .await?

@@ -45,26 +45,27 @@ impl Conversations {
         }
     }
 
-    /// The list as soon as its revision is not `known`, or else when `deadline` resolves.
+    /// Returns the list as soon as its revision differs from `known_revision`, or when `deadline`
+    /// resolves.
     pub async fn list_when_changed(
         &self,
         request: ListRequest,
-        known: &str,
+        known_revision: &str,
         deadline: impl Future<Output = ()>,
     ) -> StoreResult<Page<Conversation>> {
         static LISTENERS: AtomicU64 = AtomicU64::new(0);
         let changed = Arc::new(Changed(Notify::new()));
-        let number = LISTENERS.fetch_add(1, Ordering::Relaxed);
+        let listener_id = LISTENERS.fetch_add(1, Ordering::Relaxed);
         let _subscription = self
             .context
             .pubsub
-            .listen(list_topic(&request.owner), number, changed.clone())
+            .listen(list_topic(&request.owner), listener_id, changed.clone())
             .await;
 
         let mut deadline = std::pin::pin!(deadline);
         loop {
             let page = self.list(request.clone()).await?;
-            if revision(&page.items, page.total) != known {
+            if revision(&page.items, page.total) != known_revision {
                 return Ok(page);
             }
             tokio::select! {

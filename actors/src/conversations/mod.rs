@@ -1,15 +1,19 @@
-//! Conversations. They have no actor and no owner node: the batches of the queues add and order
-//! their turns.
+//! The service for conversations. Each message in a conversation creates a task, called a turn.
+//! Conversations have no actor and no owner node. The queue's transactions add turns and put them
+//! in order.
 //!
 //! # Layout
-//! * `sending`: adds a turn; `history`: reads turns with their folded output
-//! * `states`: what turns keep for later ones
-//! * `targets`, `schemas`, `placing`: whom a door addresses, what input that takes, and where its
-//!   message goes
-//! * [`events`]: follows a conversation's changes; [`listing`]: an owner's list of them
+//! * `sending` adds a turn, and `history` reads turns with their output.
+//! * `states` reads the state that turns save for later turns.
+//! * `targets` lists the capabilities and agents to which a protocol endpoint can send turns, and
+//!   `schemas` handles their input schemas.
+//! * `turn_placement` decides where a chat client's message belongs in the conversation.
+//! * [`events`] follows the changes of one conversation, and [`listing`] lists an owner's
+//!   conversations.
 //!
-//! A turn's chunks are folded into whole parts at the first read after the turn ends, or just
-//! before the chunks expire. Writing a chunk therefore does no folding.
+//! A turn's output is written as small chunks. Combining the chunks into complete parts is called
+//! folding. A turn is folded at the first read after it has ended, or just before its chunks
+//! expire, so writing a chunk involves no folding.
 
 pub mod events;
 mod history;
@@ -51,7 +55,7 @@ use crate::tasks::turn_notices::{UPDATED, notify_changed, notify_list_changed};
 
 pub use self::history::{HistoryPage, HistoryParams};
 
-/// Conversations that the retention job deletes together.
+/// The maximum number of conversations that the retention job deletes together.
 const EXPIRED_MAX: usize = 1_024;
 
 pub struct Conversations {
@@ -69,7 +73,7 @@ pub struct Conversations {
     pub(crate) factory: Arc<TaskFactory>,
     pub(crate) submitter: Arc<Submitter>,
     pub(crate) settings: ConversationSettings,
-    /// Turns and messages, by end user.
+    /// Limits the rate at which each end user sends turns and messages.
     pub(crate) rates: Buckets<CredentialId>,
 }
 
@@ -102,8 +106,8 @@ impl Conversations {
         Ok(patched)
     }
 
-    /// Cancels the open turns, and returns them. A held instruction stays, since nobody has seen it
-    /// begin.
+    /// Cancels the open turns, and returns their ids. An instruction from the backend that is still
+    /// waiting behind another turn is not cancelled, because the user has not seen it start.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
         self.cancel_all(
@@ -113,18 +117,19 @@ impl Conversations {
         .await
     }
 
-    /// The open turns without the held instructions, of which a page shows nothing.
+    /// Returns the open turns that a page shows. An instruction from the backend is hidden while it
+    /// waits behind another turn.
     async fn visible_turns(&self, open: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
         let mut visible = Vec::new();
         for turn in open {
-            if visible.is_empty()
-                || !self
+            let is_hidden = !visible.is_empty()
+                && self
                     .context
                     .store
                     .task_without_input(turn)
                     .await?
-                    .is_instruction()
-            {
+                    .is_instruction();
+            if !is_hidden {
                 visible.push(turn);
             }
         }
@@ -132,33 +137,35 @@ impl Conversations {
         Ok(visible)
     }
 
-    /// Like [`Self::stop`], and also cancels what earlier turns have left running.
+    /// Like [`Self::stop`], but also cancels the child tasks that earlier turns have left running.
     pub async fn stop_descendants(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let turns = self.stop(id).await?;
-        while self
-            .cancellation
-            .cancel_each(self.store().open_children_in(id, CANCELLED_AT_ONCE).await?)
-            .await?
-        {}
+        loop {
+            let children = self.store().open_children_in(id, CANCELLED_AT_ONCE).await?;
+            let had_children = self.cancellation.cancel_each(children).await?;
+            if !had_children {
+                break;
+            }
+        }
         Ok(turns)
     }
 
-    /// Returns those that had not ended meanwhile.
+    /// Cancels the tasks, and returns the ids of those that had not already ended.
     async fn cancel_all(
         &self,
         tasks: Vec<TaskId>,
-        by: Option<AgentId>,
+        cancelled_by: Option<AgentId>,
     ) -> Result<Vec<TaskId>, Refusal> {
-        // Newest first, or the end of one turn would start the next.
+        // Cancel the newest turn first. Otherwise, the end of one turn would start the next turn.
         let events = tasks
             .iter()
             .rev()
-            .map(|task| (*task, Event::End(Ending::cancelled(None), by)))
+            .map(|task| (*task, Event::End(Ending::cancelled(None), cancelled_by)))
             .collect();
 
         let mut cancelled = Vec::new();
-        for answer in self.queues.calls.apply_all(events).await.into_iter().rev() {
-            match answer {
+        for result in self.queues.calls.apply_all(events).await.into_iter().rev() {
+            match result {
                 Ok((job, _)) => cancelled.push(job.id),
                 Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {}
                 Err(refusal) => return Err(refusal),
@@ -177,17 +184,18 @@ impl Conversations {
         };
         let had_schedules = delete_schedules().await? > 0;
         match self.delete_rows(id).await {
-            // Its first turn was still to come.
+            // The conversation does not exist yet, because its first turn was only scheduled.
             Err(refusal) if refusal.code == ErrorCode::NotFound && had_schedules => {}
             deleted => deleted?,
         }
 
-        // One of its turns may have declared another until it was cancelled.
+        // A turn may have created another schedule before it was cancelled.
         delete_schedules().await?;
         Ok(self.context.journals.clear().await?)
     }
 
-    /// For an erasure, which clears the journals once at its end.
+    /// Deletes a conversation without clearing the store's journals. The caller must clear them
+    /// afterwards, which a large erasure does only once.
     pub(crate) async fn delete_rows(&self, id: ConversationId) -> Result<(), Refusal> {
         let deleted = self.store().delete_conversation(id).await?;
         let client = deleted.owner.client;
@@ -195,8 +203,9 @@ impl Conversations {
         Ok(self.files.delete_released(vec![client]).await?)
     }
 
-    /// Takes an ended turn out of its conversation; removing the last turn deletes the
-    /// conversation. If any turns are open, removes nothing and returns them.
+    /// Removes an ended turn from its conversation. Removing the last turn deletes the
+    /// conversation. If the conversation has open turns, this removes nothing and returns their
+    /// ids.
     pub(crate) async fn remove_turn(
         &self,
         id: ConversationId,
@@ -241,35 +250,35 @@ impl Conversations {
         Ok(())
     }
 
-    /// Deletes expired conversations, and finishes the deletions of nodes that have died.
+    /// Deletes expired conversations, and finishes the deletions that were interrupted when a node
+    /// died.
     pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
         let now = self.context.environment.now();
-        let kept_ms = i64::try_from(self.settings.retention_ms)
+        let retention_ms = i64::try_from(self.settings.retention_ms)
             .ok()
             .filter(|ms| (1..now.unix_ms()).contains(ms));
-        let idle_since = kept_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
+        let idle_since = retention_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
         let run = self.context.expiry.begin(Expiry::Conversations);
-        let mut previous = Vec::new();
+        let mut previous_ids = Vec::new();
 
         while !stop.is_cancelled() {
-            let due = self
+            let due_ids = self
                 .store()
                 .conversations_to_delete(idle_since, EXPIRED_MAX)
                 .await?;
 
-            // The same conversations come again if they are locked.
-            if due.is_empty() || due == previous {
+            // The store returns the same conversations again if they are locked, so stop in that
+            // case.
+            if due_ids.is_empty() || due_ids == previous_ids {
                 break;
             }
 
-            previous.clone_from(&due);
-            self.erase(
-                self.store()
-                    .delete_idle_conversations(due, idle_since)
-                    .await?,
-                Locks::Skip,
-            )
-            .await?;
+            previous_ids.clone_from(&due_ids);
+            let deleted = self
+                .store()
+                .delete_idle_conversations(due_ids, idle_since)
+                .await?;
+            self.erase(deleted, Locks::Skip).await?;
         }
 
         run.end();

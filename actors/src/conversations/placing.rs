@@ -1,4 +1,5 @@
-//! Finds turns by the names that chat clients have for them, and where a new message belongs.
+//! Finds turns by the ids that chat clients use for them, and decides where a new message belongs
+//! in a conversation.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -10,7 +11,7 @@ use super::Conversations;
 use crate::ports::store::StoreResult;
 
 impl Conversations {
-    /// The turn with the first of these names that any has.
+    /// Looks up the names in order, and returns the first turn that matches.
     pub async fn find_turn(
         &self,
         id: ConversationId,
@@ -21,37 +22,39 @@ impl Conversations {
             .await
     }
 
-    /// The oldest open turn, or else the head.
+    /// Returns the oldest open turn. If no turn is open, returns the head, which is the last turn
+    /// of the current branch.
     pub async fn current_turn(&self, id: ConversationId) -> StoreResult<Option<TaskId>> {
         let conversation = self.store().conversation(id).await?;
         Ok(conversation.and_then(|found| found.open.first().copied().or(Some(found.head?.task))))
     }
 
-    /// The request for a chat client's new turn. It replaces the turn that has its message's id, or
-    /// else follows the head.
+    /// Builds the request for a chat client's new message. If a turn with the same message id
+    /// exists, the new turn replaces it. Otherwise, the new turn follows the conversation's last
+    /// turn.
     pub async fn place(
         &self,
         id: ConversationId,
-        new: LastMessage,
+        message: LastMessage,
     ) -> Result<TurnRequest, Refusal> {
         let conversation = self.store().conversation(id).await?;
         let mut replaced = None;
         let mut if_busy = IfBusy::Interrupt;
         if let Some(conversation) = &conversation {
-            replaced = self.find_turn(id, new.same.clone()).await?;
-            if self.must_wait(conversation, &new).await? {
+            replaced = self.find_turn(id, message.same.clone()).await?;
+            if self.must_wait(conversation, &message).await? {
                 if_busy = IfBusy::Queue;
             }
         }
 
         let previous = replaced.as_ref().map(|turn| turn.previous);
         let context = if conversation.is_none() || previous == Some(None) {
-            new.context()?
+            message.context()?
         } else {
             None
         };
 
-        let mut request = new.request;
+        let mut request = message.request;
         request.previous_task_id = previous;
         request.replaced = replaced.map(|turn| turn.position.task);
         request.context = context;
@@ -59,10 +62,16 @@ impl Conversations {
         Ok(request)
     }
 
-    /// People press stop, which only closes the connection, and type again. So a new message stops
-    /// the running turn, unless that turn is with the app's staff, or the page lacks the newest
-    /// turn.
-    async fn must_wait(&self, conversation: &Conversation, new: &LastMessage) -> StoreResult<bool> {
+    /// Returns whether a new message must wait for the running turn instead of interrupting it.
+    ///
+    /// A new message normally interrupts, because the stop button of a chat page only closes the
+    /// connection and leaves the turn running. The message waits if the running turn involves the
+    /// app's staff, or if the page has not seen the newest turn.
+    async fn must_wait(
+        &self,
+        conversation: &Conversation,
+        message: &LastMessage,
+    ) -> StoreResult<bool> {
         let Some(running) = conversation.open.first() else {
             return Ok(false);
         };
@@ -72,14 +81,12 @@ impl Conversations {
             return Ok(true);
         }
 
-        let shown = self
-            .find_turn(
-                conversation.id,
-                new.same.iter().chain(&new.earlier).cloned(),
-            )
-            .await?;
-        let Some(shown) = shown else { return Ok(false) };
-        Ok(self.visible_turns(conversation.open.clone()).await?.last()
-            != Some(&shown.position.task))
+        let names = message.same.iter().chain(&message.earlier).cloned();
+        let Some(newest_on_page) = self.find_turn(conversation.id, names).await? else {
+            return Ok(false);
+        };
+
+        let open_turns = self.visible_turns(conversation.open.clone()).await?;
+        Ok(open_turns.last() != Some(&newest_on_page.position.task))
     }
 }

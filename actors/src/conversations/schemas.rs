@@ -1,5 +1,5 @@
-//! The schemas of the inputs that targets take. Where a capability's agents differ, the one that
-//! was set last counts.
+//! Stores and looks up the input schemas of capabilities. If several agents declare different
+//! schemas for one capability, the most recently set schema applies.
 
 use muster_protocol::agents::agent::{Agent, check_capabilities};
 use muster_protocol::agents::capability::{is_same, normalized};
@@ -60,7 +60,7 @@ impl Conversations {
             .await?)
     }
 
-    /// The schema for a sender's task to this target.
+    /// Returns the input schema that applies when this sender submits a task to the target.
     pub async fn input_schema(
         &self,
         sender: Sender<'_>,
@@ -80,7 +80,8 @@ impl Conversations {
         Ok(found.map(|found| found.schema))
     }
 
-    /// That of its first capability, which a door's task to the agent has.
+    /// Returns the schema of the agent's first capability. A protocol endpoint uses that capability
+    /// for tasks that it sends to the agent.
     pub async fn input_schema_of_agent(&self, agent: &Agent) -> StoreResult<Option<InputSchema>> {
         let Some(capability) = agent.capabilities.first() else {
             return Ok(None);
@@ -89,7 +90,8 @@ impl Conversations {
             .await
     }
 
-    /// One for each capability of a user's agents, or of all agents.
+    /// Returns one schema for each capability of a user's agents, or of all agents if `user` is
+    /// `None`.
     pub async fn input_schemas_of_user(
         &self,
         user: Option<UserId>,

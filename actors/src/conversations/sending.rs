@@ -1,4 +1,4 @@
-//! Adds a turn to a conversation.
+//! Adds a turn (the task that answers one message) to a conversation.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ use crate::tasks::end_user_shares::Admitted;
 use crate::tasks::files::Uploader;
 
 impl Conversations {
-    /// Counts a turn or a message against an end user's rate.
+    /// Counts a turn or a message against an end user's rate limit.
     pub fn take_rate(&self, user: &EndUser) -> Result<(), Refusal> {
         let limit = user.settings.rate();
         let now_ms = self.context.environment.monotonic_ms();
@@ -40,19 +40,20 @@ impl Conversations {
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Returns the turn, and whether it is new. The turns that it supersedes have ended by then.
+    /// Adds a turn, and returns it with a flag that is `true` if the turn is new. Any turns that it
+    /// interrupts have ended when this returns.
     pub async fn send(
         &self,
         sender: Sender<'_>,
         name: &str,
         request: TurnRequest,
     ) -> Result<(TurnView, bool), Refusal> {
-        let (turn, _admitted) = self.new_turn(sender, name, request, None).await?;
+        let (turn, _quota_guard) = self.new_turn(sender, name, request, None).await?;
         self.add(sender, turn).await
     }
 
-    /// Like [`Self::send`], for a turn that the worker of the task `poster` sends in the name of
-    /// its client.
+    /// Like [`Self::send`], for a turn that a worker sends on behalf of its task's client. `poster`
+    /// is the worker's task.
     pub async fn post(
         &self,
         client: &Agent,
@@ -84,13 +85,11 @@ impl Conversations {
                     stored.task = without_backend_fields(stored.task);
                 }
 
-                Ok((
-                    TurnView {
-                        existed: true,
-                        ..self.view(stored, false).await?
-                    },
-                    false,
-                ))
+                let view = TurnView {
+                    existed: true,
+                    ..self.view(stored, false).await?
+                };
+                Ok((view, false))
             }
             (
                 Placed::Added {
@@ -100,38 +99,37 @@ impl Conversations {
                 task,
             ) => {
                 let task = task.ok_or(ErrorCode::Internal)?;
-                queues
-                    .calls
-                    .apply_all(
-                        superseded
-                            .into_iter()
-                            .map(|task| (task, Event::Tick))
-                            .collect(),
-                    )
-                    .await;
+
+                // The interrupted turns are marked as cancelled. A tick makes them end now.
+                let ticks = superseded
+                    .into_iter()
+                    .map(|task| (task, Event::Tick))
+                    .collect();
+                queues.calls.apply_all(ticks).await;
 
                 let siblings = if may_have_siblings {
                     self.stored_turn(id, task.id, false).await?.siblings
                 } else {
                     vec![task.id]
                 };
-                let nothing = Folded {
+                let empty_output = Folded {
                     parts: Json::of::<[(); 0]>(&[]),
                     last_seq: 0,
                 };
 
-                let shown = sender
+                let end_user_task = sender
                     .end_user()
                     .map(|_| without_backend_fields(Task::clone(&task)));
                 Ok((
-                    TurnView::of(shown.as_ref().unwrap_or(&task), siblings).with_parts(nothing),
+                    TurnView::of(end_user_task.as_ref().unwrap_or(&task), siblings)
+                        .with_parts(empty_output),
                     true,
                 ))
             }
         }
     }
 
-    /// Makes a task with the input of a turn, but in no conversation.
+    /// Creates a task that has the input of a turn, but belongs to no conversation.
     pub async fn send_alone(
         &self,
         sender: Sender<'_>,
@@ -143,14 +141,8 @@ impl Conversations {
             has_message: true,
             ..Links::default()
         };
-        let mut task = self
-            .build(
-                sender,
-                self.task_request(sender, request).await?,
-                input,
-                links,
-            )
-            .await?;
+        let task_request = self.task_request(sender, request).await?;
+        let mut task = self.build(sender, task_request, input, links).await?;
 
         if let Some(record) = &mut task.queue {
             record.set_options_source(
@@ -159,11 +151,12 @@ impl Conversations {
             );
         }
 
-        let _admitted = self.admit_end_user(sender, &task).await?;
+        let _quota_guard = self.admit_end_user(sender, &task).await?;
         self.submitter.submit(task.into()).await
     }
 
-    /// The request for a turn's task, before it has inherited a target.
+    /// Builds the task request for a turn. If the request names no capability or agent, the caller
+    /// fills that in later.
     async fn task_request(
         &self,
         sender: Sender<'_>,
@@ -174,14 +167,8 @@ impl Conversations {
             && !task.capability.is_empty()
         {
             user.check_target(&task)?;
-            user.check_capability(
-                &task.capability,
-                &self
-                    .admission
-                    .provider(sender.agent(), provider)
-                    .await?
-                    .capabilities,
-            )?;
+            let provider = self.admission.provider(sender.agent(), provider).await?;
+            user.check_capability(&task.capability, &provider.capabilities)?;
         }
 
         Ok(task)
@@ -197,16 +184,11 @@ impl Conversations {
         };
 
         let bytes = (RECORD_BYTES + task.input_bytes()) as u64;
-        self.end_user_shares
-            .admit(
-                user,
-                EndUserUsage {
-                    bytes,
-                    open_turns: 1,
-                },
-            )
-            .await
-            .map(Some)
+        let usage = EndUserUsage {
+            bytes,
+            open_turns: 1,
+        };
+        self.end_user_shares.admit(user, usage).await.map(Some)
     }
 
     async fn build(
@@ -216,14 +198,15 @@ impl Conversations {
         mut input: TurnInput,
         links: Links,
     ) -> Result<Task, Refusal> {
-        // The context counts only without its files. A message must fit with them, since its worker
-        // gets them inline.
+        // The message must fit the size limit with its files, because the worker receives them
+        // inline. The context is checked further down, after its files have been stored separately.
         let limits = &self.context.limits;
         TurnInput {
             context: None,
             ..input.clone()
         }
         .check_size("message", limits)?;
+
         if let Sender::EndUser(user) = sender {
             user.check_target(&task)?;
             self.take_rate(user)?;
@@ -236,19 +219,15 @@ impl Conversations {
                     .await?;
             }
         }
-        if let Some(provider) = task
-            .provider_agent_id
-            .filter(|_| task.capability.is_empty())
+
+        if task.capability.is_empty()
+            && let Some(provider) = task.provider_agent_id
         {
-            let first = self
-                .admission
-                .provider(sender.agent(), provider)
-                .await?
-                .capabilities
-                .into_iter()
-                .next();
-            task.capability = first.unwrap_or_else(|| DEFAULT_CAPABILITY.into());
+            let provider = self.admission.provider(sender.agent(), provider).await?;
+            let first_capability = provider.capabilities.into_iter().next();
+            task.capability = first_capability.unwrap_or_else(|| DEFAULT_CAPABILITY.into());
         }
+
         let claims = sender.end_user().and_then(|user| user.claims.clone());
         let task = Box::pin(self.factory.build(sender.agent(), task, None, Some(links))).await?;
         let uploader = Uploader::new(sender, task.external_client.clone());
@@ -283,7 +262,7 @@ impl Conversations {
             request.read(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
         if is_instruction {
-            // An older node would show it to the end user.
+            // An older node would show the backend's instruction to the end user.
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
 
@@ -303,12 +282,12 @@ impl Conversations {
         } else {
             None
         };
-        let has_backends_options = replaced
-            .as_ref()
-            .filter(|_| request.replaced.is_some())
-            .is_some_and(|replaced| {
+        let has_backend_options = match &replaced {
+            Some(replaced) if request.replaced.is_some() => {
                 keep_backend_fields(&mut input, replaced, request.is_forwarded)
-            });
+            }
+            _ => false,
+        };
 
         let mut task = self
             .build(sender, task, input.clone(), Links::default())
@@ -321,7 +300,7 @@ impl Conversations {
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
             record.post_chain = post_chain.map(Box::new);
-            if has_backends_options {
+            if has_backend_options {
                 record.set_options_source(Some(Respondent::Owner), false);
             } else {
                 record.set_options_source(
@@ -336,7 +315,7 @@ impl Conversations {
             refused => refused,
         };
         if let Err(refusal) = &admitted {
-            // A repeat stores nothing.
+            // A repeated request stores nothing, so it succeeds even if a quota is full.
             let names = request.key.iter().cloned().map(TurnName::Key).collect();
             self.store()
                 .find_turn(id, names)
@@ -367,8 +346,8 @@ impl Conversations {
         Ok((turn, admitted.ok().flatten()))
     }
 
-    /// The turn that a page regenerates or edits. Over REST a page names only the turn before that
-    /// one.
+    /// Loads the turn that a page regenerates or edits. Over REST, a page names only the turn that
+    /// precedes it.
     async fn replaced_turn(
         &self,
         id: ConversationId,
@@ -390,8 +369,8 @@ impl Conversations {
         }
     }
 
-    /// Gives a turn the target of the previous turn. A new root takes the target of the
-    /// conversation's head.
+    /// Gives a turn the same capability or agent as the previous turn. A turn that has no previous
+    /// turn gets the target of the conversation's last turn.
     async fn inherit_target(
         &self,
         id: ConversationId,
@@ -410,22 +389,28 @@ impl Conversations {
         let Some(previous) = previous else {
             let message = "is missing. The first turn of a conversation must specify `capability` or `provider_agent_id`";
             let missing = || Refusal::field(ErrorCode::InvalidPayload, "capability", message);
-            (task.capability, task.provider_agent_id) =
+            let (capability, provider) =
                 user.and_then(EndUser::default_target).ok_or_else(missing)?;
+            task.capability = capability;
+            task.provider_agent_id = provider;
             return Ok(());
         };
 
         match self.context.store.task_without_input(previous).await {
             Ok(previous) if previous.turn_of() == Some(id) => {
-                // A reply to a digest is for the agent that the person last talked to.
-                let spoken = if previous.is_instruction() {
+                // If the backend started the previous turn, for example to post a digest, the
+                // user's reply goes to the agent that the user last talked to.
+                let last_user_turn = if previous.is_instruction() {
                     self.store().last_user_turn(previous.id).await?
                 } else {
                     Some(previous.clone())
                 };
-                match (spoken, user.and_then(EndUser::default_target)) {
-                    (None, Some(usual)) => (task.capability, task.provider_agent_id) = usual,
-                    (spoken, _) => task.address_like(spoken.unwrap_or(previous)),
+                match (last_user_turn, user.and_then(EndUser::default_target)) {
+                    (None, Some((capability, provider))) => {
+                        task.capability = capability;
+                        task.provider_agent_id = provider;
+                    }
+                    (last_user_turn, _) => task.address_like(last_user_turn.unwrap_or(previous)),
                 }
                 Ok(())
             }

@@ -1,4 +1,5 @@
-//! Keeps a turn's state, and reads that of the turns before it.
+//! Stores the state that a turn's handler saves for later turns, and reads the state that earlier
+//! turns have saved.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -26,7 +27,8 @@ fn key_of(agent: &Agent, task: TaskId, name: String) -> Result<StateKey, Refusal
     })
 }
 
-/// A large state takes too long for a thread that serves connections.
+/// Runs CPU-heavy work on a blocking thread. Processing a large state would take too long on a
+/// thread that serves connections.
 async fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Refusal> {
@@ -36,7 +38,9 @@ async fn in_thread<T: Send + 'static>(
 }
 
 impl Conversations {
-    /// For the task's worker, and for whoever may replay it. A damaged state cancels the task.
+    /// Returns the state that the turns before this task have saved under `name`. The caller must
+    /// be the task's worker, or be allowed to replay the task. If the stored state is corrupt, this
+    /// cancels the task.
     pub async fn state_before(
         &self,
         agent: &Agent,
@@ -85,7 +89,7 @@ impl Conversations {
         )?;
 
         if task.turn_of().is_none() {
-            // No later turn could read it.
+            // The task is not part of a conversation, so no later turn could read the state.
             return Ok(());
         }
 

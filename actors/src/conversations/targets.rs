@@ -1,4 +1,5 @@
-//! The targets that a door's client may address.
+//! Lists and checks the targets to which the client of a protocol endpoint may send tasks. A target
+//! is a capability or a specific agent.
 
 use muster_protocol::agents::agent::check_capabilities;
 use muster_protocol::agents::capability::normalized;
@@ -16,7 +17,8 @@ use crate::tasks::access::Sender;
 const LISTED_MAX: usize = 1_000;
 
 impl Sender<'_> {
-    /// The request for a task to this target. `forbidden` if the sender may not address it.
+    /// Builds the request for a task to this target. Fails with `forbidden` if the sender may not
+    /// use the target.
     pub fn task_for(self, target: &Target) -> Result<TaskRequest, Refusal> {
         let request = target.address(TurnRequest::default());
         let Self::EndUser(user) = self else {
@@ -26,14 +28,16 @@ impl Sender<'_> {
         user.check_target(&task).map(|()| task)
     }
 
-    /// The search for the sender's targets; `None` if nobody could take the sender's queued tasks.
+    /// Returns the query for the capabilities that are available to the sender, or `None` if no
+    /// worker could take the sender's queued tasks.
     pub(super) fn search(self) -> Option<CapabilitySearch> {
-        let terms = match self {
+        let task_request = match self {
             Self::Agent(_) => TaskRequest::default(),
             Self::EndUser(user) => user.task(&TurnRequest::default()).ok()?,
         };
         let client = self.agent();
-        let record = QueueRecord::requested(&terms, client.owner, Timestamp::default()).ok()??;
+        let record =
+            QueueRecord::requested(&task_request, client.owner, Timestamp::default()).ok()??;
         Some(CapabilitySearch {
             client: client.id,
             audience: record.terms.audience,
@@ -44,8 +48,8 @@ impl Sender<'_> {
 }
 
 impl Conversations {
-    /// `not_found` unless a registered agent could take a task. A misspelt target would otherwise
-    /// wait for days.
+    /// Fails with `not_found` unless a registered agent could run a task for the target. Without
+    /// this check, a task with a misspelt target would wait for days.
     pub async fn require_target(&self, sender: Sender<'_>, target: &Target) -> Result<(), Refusal> {
         sender.task_for(target)?;
         let capability = match target {
@@ -61,7 +65,7 @@ impl Conversations {
 
         let is_valid =
             check_capabilities(std::slice::from_ref(capability), &self.context.limits).is_ok();
-        if let Some(search) = sender.search().filter(|_| is_valid) {
+        if is_valid && let Some(search) = sender.search() {
             let search = CapabilitySearch {
                 only: Some(normalized(capability)),
                 limit: 1,
@@ -77,7 +81,8 @@ impl Conversations {
         Err(Refusal::saying(ErrorCode::NotFound, message))
     }
 
-    /// The capabilities that are served for a sender, and the agents that an end user's app lists.
+    /// Lists the capabilities that agents offer to the sender. For an end user, also lists the
+    /// agents that the app's settings allow.
     pub async fn targets(&self, sender: Sender<'_>) -> Result<Vec<String>, Refusal> {
         let mut targets = match sender.search() {
             Some(search) => self.store().served_capabilities(search).await?,

@@ -24,10 +24,11 @@ use crate::ports::store::files::FileSelection;
 use crate::ports::store::{PageRequest, StoreResult};
 use crate::runtime::pacing::Pacer;
 
-/// Accounts that are erased together.
+/// The maximum number of accounts that are erased together.
 const ACCOUNTS_MAX: usize = 100;
 const ROWS_MAX: usize = 500;
-/// Other nodes store their figures and look for revocations once a second.
+/// How long to wait for the other nodes. Once a second, each node stores its analytics and checks
+/// for revoked credentials.
 const NOTICED_WITHIN: Duration = Duration::from_millis(1_500);
 
 impl Erasure {
@@ -37,9 +38,9 @@ impl Erasure {
         erased: &mut Erased,
     ) -> Result<(), Refusal> {
         let store = &self.core.store;
-        let all = store.accounts_of(subject.clone()).await?;
+        let account_ids = store.accounts_of(subject.clone()).await?;
         let mut owner = None;
-        for id in &all {
+        for id in &account_ids {
             let notified = store.agent(AgentId::from_bytes(*id)).await.map(|agent| {
                 owner = agent.owner;
                 self.core.notices.status_changed(&Arc::new(agent));
@@ -47,7 +48,7 @@ impl Erasure {
             unless_gone(notified)?;
         }
 
-        for accounts in all.chunks(ACCOUNTS_MAX) {
+        for accounts in account_ids.chunks(ACCOUNTS_MAX) {
             self.end_open_tasks(accounts).await?;
             self.erase_tasks(TaskSelection::OfClients(accounts.to_vec()), erased)
                 .await?;
@@ -57,7 +58,7 @@ impl Erasure {
             tokio::time::sleep(NOTICED_WITHIN).await;
         }
 
-        for accounts in all.chunks(ACCOUNTS_MAX) {
+        for accounts in account_ids.chunks(ACCOUNTS_MAX) {
             let clients = accounts.iter().copied().map(AgentId::from_bytes).collect();
             erased.files += self
                 .core
@@ -71,18 +72,17 @@ impl Erasure {
             self.delete_apps(*user).await?;
         }
 
-        // The classes of a user's agents have become the user's.
+        // The hosted agent classes of a user's agents belong to the user by now, so this query
+        // finds them too.
         let classes = store.classes_of(subject.account()).await?;
-        join_all(
-            classes
-                .into_iter()
-                .map(|class| self.hosted.classes.delete(class)),
-        )
-        .await
-        .into_iter()
-        .try_for_each(unless_gone)?;
+        let deletions = classes
+            .into_iter()
+            .map(|class| self.hosted.classes.delete(class));
+        for result in join_all(deletions).await {
+            unless_gone(result)?;
+        }
 
-        for accounts in all.chunks(ACCOUNTS_MAX) {
+        for accounts in account_ids.chunks(ACCOUNTS_MAX) {
             self.erase_figures(accounts, std::mem::take(&mut erased.capabilities))
                 .await?;
             store.delete_accounts(accounts.to_vec()).await?.map_err(|money| {
@@ -93,9 +93,9 @@ impl Erasure {
                 )
             })?;
 
-            accounts
-                .iter()
-                .for_each(|id| self.core.notices.deleted(AgentId::from_bytes(*id)));
+            for id in accounts {
+                self.core.notices.deleted(AgentId::from_bytes(*id));
+            }
         }
 
         self.core.quotas.changed(owner);
@@ -118,7 +118,8 @@ impl Erasure {
         }
     }
 
-    /// Another client's task goes back to its queue if other agents may take it.
+    /// Cancels an open task of an erased account. If the account is only the task's provider and
+    /// other agents may run the task, returns the task to its queue instead.
     async fn end_open_task(&self, task: &Task, accounts: &[AccountId]) -> Result<(), Refusal> {
         if accounts.contains(task.client.as_bytes()) {
             return self.cancel(task.id, "its client was deleted").await;
@@ -143,21 +144,15 @@ impl Erasure {
             .call(task.provider.into(), task.id, Some(record.attempt), release)
             .await;
 
-        match released {
-            // The ban may have ended the claim first.
-            Err(refusal)
-                if self
-                    .core
-                    .store
-                    .task_without_input(task.id)
-                    .await?
-                    .updated_at
-                    == task.updated_at =>
-            {
-                Err(refusal)
+        if let Err(refusal) = released {
+            // Disabling the account may already have ended the claim. The error matters only if
+            // the task has not changed.
+            let current = self.core.store.task_without_input(task.id).await?;
+            if current.updated_at == task.updated_at {
+                return Err(refusal);
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     async fn erase_rows(&self, accounts: &[AccountId]) -> StoreResult<()> {
@@ -192,18 +187,11 @@ impl Erasure {
 
     async fn delete_apps(&self, user: UserId) -> Result<(), Refusal> {
         let store = &self.core.store;
-        while let Some(app) = store
-            .apps(
-                Some(user),
-                PageRequest {
-                    limit: 1,
-                    after: None,
-                },
-            )
-            .await?
-            .items
-            .pop()
-        {
+        let first_page = PageRequest {
+            limit: 1,
+            after: None,
+        };
+        while let Some(app) = store.apps(Some(user), first_page).await?.items.pop() {
             unless_gone(self.realtime.apps.delete(app.id).await)?;
         }
 
@@ -214,23 +202,24 @@ impl Erasure {
         Ok(())
     }
 
-    /// The totals over all agents stay, but no longer name the capabilities that nobody else has.
+    /// Erases the accounts' analytics. The totals over all agents stay, but no longer mention the
+    /// capabilities that no remaining agent offers.
     async fn erase_figures(
         &self,
         accounts: &[AccountId],
         mut capabilities: BTreeSet<SmolStr>,
     ) -> StoreResult<()> {
         self.core.analytics.flush().await?;
-        let figures = self.core.analytics.store();
+        let analytics_store = self.core.analytics.store();
         let agents: Vec<AgentId> = accounts.iter().copied().map(AgentId::from_bytes).collect();
-        let own = Query {
+        let query = Query {
             agents: agents.clone(),
             interval: Interval::Day,
             from: Timestamp::default(),
         };
         capabilities.extend(
-            figures
-                .figures_by_capability(own)
+            analytics_store
+                .figures_by_capability(query)
                 .await?
                 .into_iter()
                 .map(|(name, _)| name.into()),
@@ -242,6 +231,6 @@ impl Erasure {
                 unused.push(capability);
             }
         }
-        figures.erase_figures(agents, unused).await
+        analytics_store.erase_figures(agents, unused).await
     }
 }

@@ -1,10 +1,12 @@
 //! Erases tasks, end users, agents and users.
 //!
-//! The store remembers an erasure from its first transaction, which also shuts its accounts out.
-//! Every later step may be repeated, so any node can finish it.
+//! The first transaction of an erasure records the erasure in the store, and revokes the
+//! credentials of the affected accounts. Every later step can safely be repeated, so any node can
+//! finish an interrupted erasure.
 //!
-//! Afterwards, the embedded store compacts its journal and empties its write-ahead log. On
-//! PostgreSQL, deleting a stream overwrites its records in the journals.
+//! Erased chunks may still be in a journal, a temporary row that holds the newest chunks of many
+//! streams. SQLite therefore compacts its journal and empties its write-ahead log afterwards. On
+//! PostgreSQL, deleting a stream overwrites the stream's entries in the journals.
 
 mod accounts;
 mod tasks;
@@ -30,17 +32,19 @@ use crate::realtime::Realtime;
 use crate::runtime;
 use crate::services::Core;
 
-/// How long a request waits for its erasure; less than proxies and clients do.
+/// How long a request waits for its erasure to finish. This is shorter than the usual timeouts of
+/// proxies and clients.
 const WAIT_MAX: Duration = Duration::from_secs(20);
-/// Erasures that a node works on at once.
+/// The maximum number of erasures that a node runs at once.
 const RUNNING_MAX: usize = 8;
 
-/// How much an erasure has deleted. Files that went with their tasks may be missing from the count.
+/// How much an erasure has deleted. Files that were deleted together with their tasks may be
+/// missing from the count.
 #[derive(Clone, Copy)]
 pub struct ErasedCounts {
     pub tasks: usize,
     pub files: usize,
-    /// Counted only for an end user.
+    /// Schedules are counted only when an end user is erased.
     pub schedules: usize,
 }
 
@@ -54,31 +58,26 @@ pub struct Erasure {
     permits: Semaphore,
 }
 
-fn blocked(
-    reason: &str,
-    Unsettled {
+/// Builds an `erasure_blocked` error that lists the steps needed to settle an account's money.
+fn blocked(reason: &str, unsettled: &Unsettled) -> Refusal {
+    let Unsettled {
         balances,
         escrow,
         payment_channels,
-    }: &Unsettled,
-) -> Refusal {
-    let mut steps = Vec::new();
-    steps.extend(
-        escrow
-            .iter()
-            .map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")),
-    );
+    } = unsettled;
 
-    steps.extend(
-        payment_channels
-            .iter()
-            .map(|channel| format!("close payment channel {channel}")),
-    );
-    steps.extend(
-        balances.iter().map(|(id, amount)| {
-            format!("debit or transfer the balance of {amount} in account {id}")
-        }),
-    );
+    let mut steps = Vec::new();
+    for (task, amount) in escrow {
+        steps.push(format!("end task {task}, which holds {amount} in escrow"));
+    }
+    for channel in payment_channels {
+        steps.push(format!("close payment channel {channel}"));
+    }
+    for (id, amount) in balances {
+        steps.push(format!(
+            "debit or transfer the balance of {amount} in account {id}"
+        ));
+    }
 
     Refusal::saying(
         ErrorCode::ErasureBlocked,
@@ -104,7 +103,8 @@ impl Erasure {
         })
     }
 
-    /// Returns `None` if it takes long and goes on.
+    /// Erases an end user, an agent or a user. Returns `None` if the erasure takes too long, in
+    /// which case it continues in the background.
     pub async fn erase(
         self: &Arc<Self>,
         subject: Subject,
@@ -115,10 +115,10 @@ impl Erasure {
             .store
             .begin_erasure(subject.clone(), self.core.environment.now())
             .await?;
-        let revoked = begun.map_err(|money| {
+        let revoked = begun.map_err(|unsettled| {
             blocked(
                 "the account cannot be deleted until its money is settled. Take the following steps",
-                &money,
+                &unsettled,
             )
         })?;
 
@@ -131,28 +131,30 @@ impl Erasure {
             .transpose()
     }
 
-    /// Finishes the erasures that a failure or a node's end has cut short.
+    /// Finishes the erasures that were interrupted by an error or by the loss of a node.
     pub async fn resume(self: &Arc<Self>) -> Result<(), Refusal> {
         let pending = self.core.store.pending_erasures().await?;
         futures_util::future::join_all(pending.into_iter().map(|subject| self.start(subject)))
             .await
             .into_iter()
-            .try_for_each(|done| done.map(drop))
+            .try_for_each(|result| result.map(drop))
     }
 
+    /// Starts an erasure in the background, or joins the running erasure of the same subject.
     fn start(self: &Arc<Self>, subject: Subject) -> Running {
         let erasure = self.clone();
         let mut running = self.running.lock();
         let started = running.entry(subject.clone()).or_insert_with(|| {
             let task = runtime::spawn(async move {
-                let done = std::panic::AssertUnwindSafe(Box::pin(erasure.run(&subject)))
+                let result = std::panic::AssertUnwindSafe(Box::pin(erasure.run(&subject)))
                     .catch_unwind()
                     .await;
                 erasure.running.lock().remove(&subject);
-                done.ok()
+                result.ok()
             });
-            task.map(|done| {
-                done.ok()
+            task.map(|result| {
+                result
+                    .ok()
                     .flatten()
                     .unwrap_or_else(|| Err(ErrorCode::Internal.into()))
             })
@@ -180,7 +182,8 @@ impl Erasure {
                 };
                 schedules = delete_schedules().await?;
 
-                // A schedule starts tasks, and an open task may declare a schedule.
+                // Repeat until nothing is left, because a schedule can start a task, and an open
+                // task can create a schedule.
                 loop {
                     self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased)
                         .await?;

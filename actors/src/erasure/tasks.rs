@@ -13,7 +13,8 @@ use super::Erasure;
 use crate::ports::store::erasure::{TaskBatch, TaskSelection};
 use crate::runtime::pacing::Pacer;
 
-/// More names than the figures keep.
+/// The maximum number of capability names that an erasure collects. Analytics stores fewer names
+/// than this.
 const CAPABILITIES_MAX: usize = 100_000;
 
 /// What an erasure has deleted so far.
@@ -37,7 +38,7 @@ fn require_none(open: &[TaskId]) -> Result<(), Refusal> {
     Err(Refusal::saying(ErrorCode::ErasureBlocked, message).with("open_tasks", open))
 }
 
-/// Passes over a record that has ended or gone by itself.
+/// Treats it as success if the record no longer exists, or the task has already ended.
 pub(super) fn unless_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result<(), Refusal> {
     match result.map_err(Into::into) {
         Err(refusal) if !matches!(refusal.code, ErrorCode::NotFound | ErrorCode::TaskNotActive) => {
@@ -48,19 +49,21 @@ pub(super) fn unless_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result<()
 }
 
 impl Erasure {
+    /// Erases one task with its descendants.
+    ///
     /// # Errors
-    /// `erasure_blocked`: the task, a relative, or a turn of its conversation is open.
+    /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
+    /// open.
     pub async fn erase_task(&self, task: &Task) -> Result<(), Refusal> {
         self.core.upgrades.require(Feature::Waits).await?;
         require_none(&self.core.store.open_relatives(task.id).await?)?;
         if let Some(conversation) = task.turn_of() {
-            require_none(
-                &self
-                    .core
-                    .conversations
-                    .remove_turn(conversation, task.id)
-                    .await?,
-            )?;
+            let open_turns = self
+                .core
+                .conversations
+                .remove_turn(conversation, task.id)
+                .await?;
+            require_none(&open_turns)?;
         }
 
         self.core.store.index_responses().await?;
@@ -70,7 +73,7 @@ impl Erasure {
         Ok(self.core.journals.clear().await?)
     }
 
-    /// Cancels those that are open.
+    /// Erases the selected tasks. Open tasks are cancelled first.
     pub(super) async fn erase_tasks(
         &self,
         selection: TaskSelection,
@@ -85,10 +88,13 @@ impl Erasure {
                 TaskBatch::Deleted(deleted) => {
                     self.core.tasks.retention.notify_deleted(&deleted);
                     erased.tasks += deleted.len();
-                    let room = CAPABILITIES_MAX - erased.capabilities.len();
-                    erased
-                        .capabilities
-                        .extend(deleted.into_iter().map(|task| task.capability).take(room));
+                    let remaining_capacity = CAPABILITIES_MAX - erased.capabilities.len();
+                    erased.capabilities.extend(
+                        deleted
+                            .into_iter()
+                            .map(|task| task.capability)
+                            .take(remaining_capacity),
+                    );
                 }
                 TaskBatch::Open(open) => {
                     let cancelled = join_all(

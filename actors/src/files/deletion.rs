@@ -1,4 +1,5 @@
-//! Deletes the files that no task holds. Each step may be repeated, and the record goes last.
+//! Deletes the files that are not attached to any task. A file's record is deleted last, so an
+//! interrupted deletion can be repeated.
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -14,11 +15,11 @@ use crate::runtime::pacing::Pacer;
 
 const REVIEWED_AT_ONCE: usize = 100;
 const BUCKET_REQUESTS_MAX: usize = 8;
-/// Files are deleted in one transaction as long as they have at most this many bytes in the store.
+/// The maximum total size of the stored content that one transaction deletes.
 const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
 
 impl Files {
-    /// Deletes some files of these agents now. Returns how many.
+    /// Deletes the selected files of these agents immediately, and returns how many were selected.
     pub(crate) async fn erase(
         &self,
         selection: FileSelection,
@@ -28,23 +29,25 @@ impl Files {
         self.delete_released(clients).await.map(|()| count)
     }
 
-    /// Deletes these agents' files whose last task has gone, before a deletion is reported as done.
+    /// Deletes these agents' files whose last task has been deleted. Call this before reporting a
+    /// deletion as complete.
     pub(crate) async fn delete_released(&self, clients: Vec<AgentId>) -> StoreResult<()> {
         loop {
             let now = self.context.environment.now();
-            match self
+            let released = self
                 .context
                 .store
                 .released_files(clients.clone(), now, REVIEWED_AT_ONCE)
-                .await?
-            {
-                released if released.is_empty() => return Ok(()),
-                released => self.review_all(released).await?,
+                .await?;
+            if released.is_empty() {
+                return Ok(());
             }
+            self.review_all(released).await?;
         }
     }
 
-    /// Also deletes the files that were never attached, and abandoned uploads.
+    /// Reviews all files that are due. This deletes the files whose tasks are gone, the files that
+    /// were never attached, and abandoned uploads.
     pub async fn purge(&self, stop: &CancellationToken) -> StoreResult<()> {
         let run = self.context.expiry.begin(Expiry::Files);
         let now = self.context.environment.now();
@@ -59,49 +62,45 @@ impl Files {
     }
 
     async fn review_all(&self, files: Vec<FileId>) -> StoreResult<()> {
-        self.delete(
-            &self
-                .context
-                .store
-                .review_files(files, self.context.environment.now())
-                .await?,
-        )
-        .await
+        let now = self.context.environment.now();
+        let unattached = self.context.store.review_files(files, now).await?;
+        self.delete(&unattached).await
     }
 
-    /// A file that cannot be deleted from the bucket is due again later, and does not keep the
-    /// others.
+    /// Deletes the content and the records of these files. A file that cannot be deleted from the
+    /// bucket is tried again later, and does not prevent the deletion of the other files.
     pub(super) async fn delete(&self, files: &[StoredFile]) -> StoreResult<()> {
-        let (mut emptied, mut failure): (Vec<_>, _) = (
-            files.iter().filter(|file| !file.is_in_bucket).collect(),
-            None,
-        );
+        // A file's record may be deleted only when the file has no objects left in the bucket.
+        let mut deletable: Vec<_> = files.iter().filter(|file| !file.is_in_bucket).collect();
+        let mut failure = None;
+
         let in_bucket: Vec<_> = files.iter().filter(|file| file.is_in_bucket).collect();
-        for some in in_bucket.chunks(BUCKET_REQUESTS_MAX) {
-            let before = emptied.len();
+        for batch in in_bucket.chunks(BUCKET_REQUESTS_MAX) {
+            let count_before = deletable.len();
             let results = join_all(
-                some.iter()
-                    .map(|file| self.delete_objects(file, BUCKET_REQUESTS_MAX / some.len())),
+                batch
+                    .iter()
+                    .map(|file| self.delete_objects(file, BUCKET_REQUESTS_MAX / batch.len())),
             )
             .await;
 
-            for (file, result) in some.iter().zip(results) {
+            for (file, result) in batch.iter().zip(results) {
                 match result {
-                    Ok(()) => emptied.push(file),
+                    Ok(()) => deletable.push(file),
                     Err(error) => failure = Some(error),
                 }
             }
 
-            // The bucket is probably out of reach.
-            if emptied.len() == before {
+            // If every deletion in this batch failed, the bucket is probably unreachable.
+            if deletable.len() == count_before {
                 break;
             }
         }
 
-        self.delete_rows(&emptied).await?;
+        self.delete_rows(&deletable).await?;
         self.context
             .quotas
-            .changed_for_agents(emptied.iter().map(|file| file.client).collect())
+            .changed_for_agents(deletable.iter().map(|file| file.client).collect())
             .await;
         failure.map_or(Ok(()), Err)
     }
@@ -122,8 +121,8 @@ impl Files {
                 bytes += if file.is_in_bucket { 0 } else { file.size };
                 bytes <= BYTES_AT_ONCE
             };
-            let (some, rest) = files.split_at(files.iter().take_while(fits).count().max(1));
-            let ids: Vec<FileId> = some.iter().map(|file| file.id).collect();
+            let (batch, rest) = files.split_at(files.iter().take_while(fits).count().max(1));
+            let ids: Vec<FileId> = batch.iter().map(|file| file.id).collect();
             let mut pacer = Pacer::new(&self.context.environment);
 
             while !pacer

@@ -1,4 +1,5 @@
-//! Lets a task hold the files that its input, its `file` parts and its output refer to.
+//! Attaches files to the task whose input, `file` parts or output refer to them. An attached file
+//! is retained as long as its task.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
@@ -11,11 +12,12 @@ use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::ports::store::files::{Attachment, FileParty, FileReader, TaskScope};
 
-/// A new task is stored within this time after its files were attached, or not at all.
+/// Files are attached before their task is stored. If the task has not been stored after this long,
+/// the attachment expires.
 const STORED_WITHIN_MS: i64 = 600_000;
 
-/// A party who works on a task, and so reads its history, its children and the steps of the tasks
-/// that it retries.
+/// Returns the file permissions of a party that works on a task. That party may read the files of
+/// the task's conversation, of its children, and of the earlier tasks that it retries.
 #[must_use]
 pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
     let earlier = task
@@ -41,6 +43,8 @@ pub fn unreadable(file: FileId) -> Refusal {
     Refusal::saying(ErrorCode::InvalidPayload, message).with("file_id", &file)
 }
 
+/// Attaches files to a task. Fails if `reader` may not read one of the files, or if the task would
+/// have too many files.
 pub async fn attach(
     context: &Context,
     task: TaskId,
@@ -53,26 +57,23 @@ pub async fn attach(
     }
 
     let stored_by = context.environment.now().plus_ms(STORED_WITHIN_MS);
-    match context
-        .store
-        .attach_files(
-            Attachment {
-                task,
-                files,
-                stored_by,
-                count_max: limit.value,
-            },
-            reader,
-        )
-        .await
-    {
+    let attachment = Attachment {
+        task,
+        files,
+        stored_by,
+        count_max: limit.value,
+    };
+    match context.store.attach_files(attachment, reader).await {
+        Ok(None) => Ok(()),
+        Ok(Some(unreadable_file)) => Err(unreadable(unreadable_file)),
         Err(StoreError::LimitReached) => Err(limit.refusal(ErrorCode::LimitReached)),
-        refused => refused?.map(unreadable).map_or(Ok(()), Err),
+        Err(error) => Err(error.into()),
     }
 }
 
-/// For a `file` part or an output. Does nothing unless the agent has the task, since the write is
-/// then refused.
+/// Attaches the files that a worker's `file` part or output refers to. This does nothing if the
+/// task has ended or the agent has never worked on it, because the worker's write will then be
+/// rejected anyway.
 pub async fn attach_output(
     context: &Context,
     worker: AgentId,
@@ -86,11 +87,12 @@ pub async fn attach_output(
 
     let attaching = async {
         let task = context.store.task_without_input(task).await?;
-        let has_had_it = task
+        let is_former_worker = task
             .queue
             .as_ref()
             .is_some_and(|record| record.workers.contains(&worker));
-        if task.status.is_final() || task.provider != worker && !has_had_it {
+        let is_worker = task.provider == worker || is_former_worker;
+        if task.status.is_final() || !is_worker {
             return Ok(());
         }
 
@@ -103,6 +105,7 @@ pub async fn attach_output(
         .await
     };
 
-    // Boxed, since few documents have files and each chunk's future would grow.
+    // The future is boxed so that it does not enlarge the future of every chunk. Few chunks refer
+    // to files.
     Box::pin(attaching).await
 }

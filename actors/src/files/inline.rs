@@ -1,5 +1,5 @@
-//! Gives readers the files that arrived inline as the `data:` URLs that were sent, as released
-//! programs expect.
+//! Turns stored files back into the `data:` URLs that a client sent. Programs that were written for
+//! earlier releases expect to receive such files inline.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
@@ -14,9 +14,14 @@ use muster_protocol::tasks::record::Task;
 use super::Files;
 
 impl Files {
-    /// Makes a part inline again, if it arrived so and fits into `room` bytes. Returns whether it
-    /// did. A file that is deleted or damaged stays a reference, and reading that says why.
-    pub async fn inline_part(&self, part: &mut Part, room: &mut u64) -> Result<bool, Refusal> {
+    /// Replaces a part's file reference with a `data:` URL, if the file arrived inline and fits
+    /// into `remaining_bytes`. Returns whether the part was inlined. A deleted or damaged file
+    /// stays a reference, and downloading the file then reports the error.
+    pub async fn inline_part(
+        &self,
+        part: &mut Part,
+        remaining_bytes: &mut u64,
+    ) -> Result<bool, Refusal> {
         let Some(Reference {
             file,
             inline: Some(header),
@@ -26,12 +31,12 @@ impl Files {
         };
 
         part.set("url", &Reference::to(file).to_string());
-        let found = if *room == 0 {
+        let found = if *remaining_bytes == 0 {
             None
         } else {
             self.context.store.file(file, None).await?
         };
-        let Some(file) = found.filter(|file| encoded_bytes(file.size) <= *room) else {
+        let Some(file) = found.filter(|file| encoded_bytes(file.size) <= *remaining_bytes) else {
             return Ok(false);
         };
 
@@ -43,26 +48,28 @@ impl Files {
             }
         }
 
-        *room -= encoded_bytes(file.size);
+        *remaining_bytes -= encoded_bytes(file.size);
         part.set("url", &DataUrl { header, content }.encode());
         part.set("file_id", &file.id);
         Ok(true)
     }
 
-    /// A turn that a released program could send has room for all its files.
+    /// Converts the files of a turn's message and context to the requested format. The limit for
+    /// inlining is the maximum size of a task's input, so every turn that an earlier release
+    /// accepted fits with all its files.
     async fn present(
         &self,
         message: &mut Option<Json>,
         context: &mut Option<Json>,
-        form: FileForm,
+        format: FileForm,
     ) -> Result<(), Refusal> {
         let mut attachments = Attachments::of(message.as_ref(), context.as_ref());
-        let mut room = match form {
+        let mut remaining_bytes = match format {
             FileForm::Inline => self.context.limits.task_document_bytes_max as u64,
             FileForm::Reference => 0,
         };
         for part in attachments.parts() {
-            Box::pin(self.inline_part(part, &mut room)).await?;
+            Box::pin(self.inline_part(part, &mut remaining_bytes)).await?;
         }
         attachments.write_to(message, context);
         Ok(())
@@ -71,14 +78,14 @@ impl Files {
     pub async fn present_turn(
         &self,
         mut turn: TurnView,
-        form: FileForm,
+        format: FileForm,
     ) -> Result<TurnView, Refusal> {
-        self.present(&mut turn.message, &mut turn.context, form)
+        self.present(&mut turn.message, &mut turn.context, format)
             .await
             .map(|()| turn)
     }
 
-    /// The task with the input that was sent.
+    /// Returns the task with its inline files restored, as the client sent them.
     pub async fn inline_task(&self, task: Task) -> Result<Task, Refusal> {
         if !task.has_stored_inline_files() {
             return Ok(task);

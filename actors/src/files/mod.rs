@@ -1,12 +1,15 @@
-//! Files' bytes, in the store or in a bucket. Who may upload and read them is decided in
-//! `tasks::files`.
+//! Stores the contents of files, either in the store or in an object storage bucket. A file is
+//! split into pieces of a fixed size. `tasks::files` decides who may upload and read files.
 //!
-//! A file has no count of its holders. Whatever may have left it without one makes it *due*, and a
-//! job then looks.
+//! A file is retained while it is attached to a task, but it has no reference count. Instead, any
+//! change that may have removed its last attachment marks the file as due for review. A periodic
+//! job then deletes the file if no attachment is left.
 //!
 //! # Layout
-//! * `upload`: writes a file; `inline`: stores `data:` URLs, and writes them again
-//! * [`holding`]: lets tasks hold files; `deletion`: deletes those that none holds
+//! * `upload` writes a file.
+//! * `inline` turns stored files back into the `data:` URLs that clients sent.
+//! * [`holding`] attaches files to tasks.
+//! * `deletion` deletes the files that are not attached to any task.
 //!
 //! # Invariants
 //! * A file's record is stored before its first piece and deleted after its last, so a job can find
@@ -41,7 +44,8 @@ use crate::context::Context;
 use crate::ports::bucket::Bucket;
 use crate::ports::store::{StoreError, StoreResult};
 
-/// Pieces that a node writes to the store at once. Chats commit between them.
+/// The maximum number of pieces that a node writes to the store at once. The low limit leaves room
+/// for other transactions, so that uploads do not delay chats.
 const PIECE_WRITES_MAX: usize = 2;
 
 pub struct Files {
@@ -67,15 +71,15 @@ impl Files {
     }
 
     fn bucket(&self) -> StoreResult<&dyn Bucket> {
-        let unset = || {
+        let not_configured = || {
             StoreError::Unavailable(
                 "the file is stored in a bucket, but `files.bucket` is not set on this node".into(),
             )
         };
-        self.bucket.as_deref().ok_or_else(unset)
+        self.bucket.as_deref().ok_or_else(not_configured)
     }
 
-    /// The size of the pieces of a new file.
+    /// Returns the piece size for new files.
     #[must_use]
     pub const fn piece_bytes(&self) -> u32 {
         if self.bucket.is_some() {
@@ -85,7 +89,7 @@ impl Files {
         }
     }
 
-    /// The file of a signed address.
+    /// Verifies a signed download URL, and loads its file.
     pub async fn signed_file(
         &self,
         id: FileId,
@@ -102,7 +106,7 @@ impl Files {
             .ok_or(ErrorCode::NotFound)?)
     }
 
-    /// The content of one piece.
+    /// Reads the content of one piece.
     pub async fn piece(&self, file: &StoredFile, number: u64) -> Result<Bytes, Refusal> {
         let stored = if file.is_in_bucket {
             self.bucket()?.get(file.id, number).await?
@@ -113,6 +117,7 @@ impl Files {
             return Ok(content);
         }
 
+        // Report `not_found` instead of damage if the file was deleted in the meantime.
         self.context
             .store
             .file(file.id, None)

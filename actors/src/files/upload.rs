@@ -1,5 +1,5 @@
-//! Writes a file piece by piece. Its record comes first, so whatever a killed node leaves behind
-//! falls due.
+//! Writes a file piece by piece. The file's record is stored first, so that a periodic job can find
+//! and delete an upload that a killed node left behind.
 
 use bytes::Bytes;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -14,10 +14,10 @@ use super::Files;
 use crate::ports::store::files::{FileSelection, NewPiece, Sameness};
 use crate::ports::store::{StoreError, StoreResult};
 
-/// An upload that writes no piece for so long has lost its node.
+/// An upload that has written no piece for this long counts as abandoned.
 const ABANDONED_AFTER_MS: i64 = 3_600_000;
 
-/// What a sender says of a file.
+/// The name, type and size that a sender declares for a file.
 pub struct NewFile {
     pub name: String,
     pub media_type: String,
@@ -26,7 +26,7 @@ pub struct NewFile {
 
 pub(crate) struct Upload<'a> {
     files: &'a Files,
-    /// Its size is what has been written.
+    /// The file's record. Its `size` is the number of bytes that have been written so far.
     file: StoredFile,
     unwritten: Vec<u8>,
     hash: Sha256,
@@ -43,16 +43,16 @@ fn unless_discarded(error: StoreError) -> Refusal {
 }
 
 impl Files {
-    fn record(&self, owner: &ConversationOwner, new: &NewFile) -> StoredFile {
+    fn record(&self, owner: &ConversationOwner, new_file: &NewFile) -> StoredFile {
         let environment = &self.context.environment;
         let now = environment.now();
         StoredFile {
             id: FileId::new(now, environment.id_entropy()),
             client: owner.client,
             external_client: owner.external_client.clone(),
-            name: stored_name(&new.name),
-            media_type: stored_type(&new.media_type),
-            size: new.size.unwrap_or(0),
+            name: stored_name(&new_file.name),
+            media_type: stored_type(&new_file.media_type),
+            size: new_file.size.unwrap_or(0),
             sha256: [0; 32],
             piece_bytes: self.piece_bytes(),
             is_in_bucket: self.bucket.is_some(),
@@ -77,9 +77,9 @@ impl Files {
     pub(crate) async fn begin(
         &self,
         owner: &ConversationOwner,
-        new: &NewFile,
+        new_file: &NewFile,
     ) -> StoreResult<Upload<'_>> {
-        let file = self.record(owner, new);
+        let file = self.record(owner, new_file);
         self.context
             .store
             .begin_upload(file.clone(), self.abandoned_at())
@@ -92,21 +92,22 @@ impl Files {
         })
     }
 
-    /// The owner's file with this content, if there is one.
+    /// Returns the owner's existing file with this content, if there is one, and extends its
+    /// lifetime.
     pub(crate) async fn reuse(
         &self,
         owner: &ConversationOwner,
-        new: &NewFile,
+        new_file: &NewFile,
         content: &[u8],
-        sameness: Sameness,
+        match_by: Sameness,
     ) -> StoreResult<Option<StoredFile>> {
         let file = StoredFile {
             sha256: Sha256::digest(content).into(),
-            ..self.record(owner, new)
+            ..self.record(owner, new_file)
         };
         self.context
             .store
-            .reuse_file(file, sameness, self.kept_until())
+            .reuse_file(file, match_by, self.kept_until())
             .await
     }
 }
@@ -160,17 +161,14 @@ impl Upload<'_> {
         }
 
         let _permit = files.piece_writes.acquire().await;
+        let piece = NewPiece {
+            stored: Some(stored),
+            ..piece
+        };
         files
             .context
             .store
-            .add_piece(
-                id,
-                NewPiece {
-                    stored: Some(stored),
-                    ..piece
-                },
-                files.abandoned_at(),
-            )
+            .add_piece(id, piece, files.abandoned_at())
             .await
     }
 
@@ -191,16 +189,19 @@ impl Upload<'_> {
             .map_err(unless_discarded)
     }
 
-    /// Deletes what was written. If that fails too, the upload falls due later.
+    /// Deletes what has been written. If that fails too, a periodic job deletes the upload later.
     pub async fn abandon(self) -> StoreResult<()> {
         let store = &self.files.context.store;
         store
             .discard_files(FileSelection::Unfinished(self.file.id))
             .await?;
-        // The commit that has finished the upload may only have lost its reply.
+
+        // The upload may have been completed by a commit whose reply was lost. Keep the file in
+        // that case.
         if store.file(self.file.id, None).await?.is_some() {
             return Ok(());
         }
+
         // An erasure may have deleted the record while this upload was writing to the bucket.
         self.files.delete(std::slice::from_ref(&self.file)).await
     }

@@ -25,8 +25,10 @@ pub struct ClusterUsage {
     connections: Arc<Connections>,
     streams: Streams,
     pub requests: Buckets<CredentialId>,
+    /// The socket counts that this node has last reported to the other nodes.
     told: Mutex<ReportedCounts<CredentialId>>,
-    /// Whether a peer may have missed earlier reports, so the next must be a full one.
+    /// Whether another node may have missed earlier reports, so that the next report must be
+    /// complete.
     is_news: AtomicBool,
 }
 
@@ -43,7 +45,7 @@ impl ClusterUsage {
         }
     }
 
-    /// Counts a request against its credential's rate.
+    /// Counts a request against its credential's rate limit.
     pub fn take_request(&self, credential: CredentialId, tenant: Tenant) -> Result<(), Refusal> {
         let limit = tenant.requests(&self.context.limits);
         let now_ms = self.context.environment.monotonic_ms();
@@ -52,19 +54,19 @@ impl ClusterUsage {
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Fails if the credential has as many event streams, uploads of chunks and MCP sessions as it
-    /// may.
+    /// Fails if the credential has reached its limit of open event streams, chunk uploads and MCP
+    /// sessions.
     pub fn may_open_stream(&self, principal: &Principal) -> Result<(), Refusal> {
         let limit = principal.tenant.streams(&self.context.limits);
-        let has_room = self.connections.count(principal.credential).streams < limit.value;
-        if has_room {
+        let has_capacity = self.connections.count(principal.credential).streams < limit.value;
+        if has_capacity {
             Ok(())
         } else {
             Err(limit.refusal(ErrorCode::LimitReached))
         }
     }
 
-    /// Reports this node's usage to its peers. Call once a second.
+    /// Reports this node's usage to the other nodes. Call this once a second.
     pub fn tell(&self) {
         let others = self.context.cluster.others();
         if others.is_empty() {
@@ -72,13 +74,18 @@ impl ClusterUsage {
         }
 
         let nodes = others.len() + 1;
-        // Cleared before reading, so a node that joins meanwhile gets a full report next time.
-        let whole = self.is_news.swap(false, Ordering::AcqRel);
-        let least = report_threshold(self.context.limits.sockets_per_credential_max, nodes);
-        let sockets = self.connections.sockets_from(least);
-        let mut sockets = self.told.lock().changes(sockets.into_iter(), whole);
+
+        // Clear the flag before reading the usage, so that a node that joins in the meantime gets a
+        // complete report next time.
+        let is_full_report = self.is_news.swap(false, Ordering::AcqRel);
+        let threshold = report_threshold(self.context.limits.sockets_per_credential_max, nodes);
+        let sockets = self.connections.sockets_from(threshold);
+        let mut sockets = self
+            .told
+            .lock()
+            .changes(sockets.into_iter(), is_full_report);
         let mut usage = Usage {
-            whole,
+            whole: is_full_report,
             sockets: Vec::new(),
             requests: self.requests.untold(nodes, KEYS_PER_REPORT_MAX),
             chunks: self
@@ -93,16 +100,17 @@ impl ClusterUsage {
             if usage.is_empty() {
                 return;
             }
-            // A peer that misses this undercounts until its session resets and it gets a full
-            // report.
-            let _missed = self
+
+            // A node that misses this message undercounts until its connection is reset. It then
+            // gets a complete report.
+            let _ = self
                 .context
                 .cluster
                 .send_each(&others, Message::Usage(std::mem::take(&mut usage)));
         }
     }
 
-    /// Applies a peer's report.
+    /// Applies another node's report.
     pub fn receive(&self, node: &NodeKey, usage: Usage, now_ms: u64) {
         self.connections
             .note_elsewhere(node, usage.whole, usage.sockets);

@@ -1,4 +1,6 @@
-//! Says when payment channels, negotiations, votes, interventions and schedules have to be swept.
+//! Tracks the earliest deadline of all payment channels, negotiations, votes, interventions and
+//! schedules. A periodic job waits for that deadline, and then runs a sweep, which processes
+//! everything that is due.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +11,10 @@ use parking_lot::Mutex;
 use crate::context::Context;
 use crate::ports::store::StoreResult;
 
-/// Deadlines that lie close together share a sweep.
+/// The minimum wait, so that deadlines that are close together are handled in one sweep.
 const WAIT_MS_MIN: i64 = 25;
 
-/// What the last check found.
+/// The result of the last check.
 #[derive(Default)]
 struct Found {
     overdue: Option<Timestamp>,
@@ -20,11 +22,15 @@ struct Found {
 }
 
 impl Found {
-    /// Takes the earliest deadline, and returns whether it has passed.
+    /// Records the earliest deadline, and returns whether it has passed.
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
-        // Ignore a deadline that the last sweep could not end, or the sweep would be retried
-        // without a pause.
-        let awaited = earliest.filter(|_| earliest != self.overdue);
+        // Do not wait for a deadline that the last sweep failed to process. Otherwise, the sweep
+        // would be retried without a pause.
+        let awaited = if earliest == self.overdue {
+            None
+        } else {
+            earliest
+        };
         self.wait_ms =
             awaited.map(|deadline| deadline.ms_since(now).max(WAIT_MS_MIN).unsigned_abs());
         self.overdue = earliest.filter(|deadline| *deadline <= now);
@@ -45,8 +51,8 @@ impl Deadlines {
         }
     }
 
-    /// Reads the earliest deadline, and returns whether it has passed. Call it after a sweep, and
-    /// every second, because any node may store an earlier one.
+    /// Reads the earliest deadline, and returns whether it has passed. Call this after each sweep.
+    /// Also call it every second, because any node may store an earlier deadline.
     pub async fn check(&self) -> StoreResult<bool> {
         let earliest = self.context.store.next_deadline().await?;
         Ok(self
@@ -55,7 +61,7 @@ impl Deadlines {
             .update(earliest, self.context.environment.now()))
     }
 
-    /// Waits for the deadline that the last check found. Call it right after that check.
+    /// Waits for the deadline that the last check found. Call this right after that check.
     pub async fn wait(&self) {
         let wait_ms = self.found.lock().wait_ms.take();
         match wait_ms {

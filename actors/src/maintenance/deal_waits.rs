@@ -1,10 +1,9 @@
-//! Sends a task an event when its negotiation or vote has changed, and ends those of a task that
-//! has ended.
+//! Wakes the tasks that wait for a deal, which is a negotiation or a team vote. A task receives an
+//! event when its deal changes. If the task ends first, the deal is ended too.
 //!
-//! Every step here may be repeated, so any node can finish what another has begun.
-//!
-//! A waiting task has a row in `deal_waits`. The transaction that changes the task or the deal
-//! marks that row as due.
+//! A waiting task has a row in the table `deal_waits`. The transaction that changes the task or the
+//! deal marks that row as due, and a periodic job processes the due rows. Every step can safely be
+//! repeated, so any node can finish what another node has begun.
 
 use std::sync::Arc;
 
@@ -22,11 +21,13 @@ use crate::ports::store::deals::{Deal, DealWait, DueDealWait};
 use crate::tasks::events::Events;
 use crate::teams::Teams;
 
-/// The libraries recognise this reason, and open a new negotiation in a retry.
+/// The reason for rejecting a negotiation whose task has ended. The libraries recognize this text,
+/// and open a new negotiation when the task is retried.
 const TASK_ENDED: &str = "its task has ended";
 const WAITS_AT_ONCE: usize = 8;
 const PAGES_MAX: usize = 100;
-/// A wait that cannot be served is put off, so that it does not hold up the others.
+/// A row that cannot be processed is postponed by this long, so that it does not block the other
+/// rows.
 const RETRY_MS: i64 = 2_000;
 
 pub struct DealWaits {
@@ -66,11 +67,11 @@ impl DealWaits {
         let now = self.context.environment.now();
         let store = &self.context.store;
         let DealWait { deal, ends_at, .. } = due.wait;
-        let served = async {
+        let result = async {
             if due.result.is_none() && (due.has_task_ended || ends_at <= now) {
                 self.end_deal(due.wait).await?;
-                // A deal's end raises the revision. If that has not happened, the deal was erased
-                // with an agent.
+                // Ending a deal increments its revision, and the write below then has no effect. If
+                // the revision is unchanged, the deal was erased together with an agent.
                 return Ok(store
                     .set_deal_result(deal, due.revision, Json::of(&json!({ "erased": true })))
                     .await?);
@@ -82,31 +83,28 @@ impl DealWaits {
                 .await?)
         };
 
-        let served: Result<(), Refusal> = served.await;
-        if served.is_err() {
+        let result: Result<(), Refusal> = result.await;
+        if result.is_err() {
             store
                 .finish_deal_wait(deal, due.revision, Some(now.plus_ms(RETRY_MS)))
                 .await?;
         }
-        served
+        result
     }
 
-    /// A deal that is past its deadline ends in the usual way.
+    /// Ends a vote, or rejects a negotiation. A deal that is past its deadline expires in the usual
+    /// way.
     async fn end_deal(&self, wait: DealWait) -> Result<(), Refusal> {
         use ErrorCode::{NotFound, SessionExpired, SessionNotOpen};
         let ended = match wait.deal {
             Deal::Vote(team, vote) => self.teams.end_vote(team, vote).await,
-            Deal::Negotiation(id) => self
-                .negotiations
-                .ask(
-                    id,
-                    Command::Reject {
-                        by: wait.agent,
-                        reason: Some(TASK_ENDED.into()),
-                    },
-                )
-                .await
-                .map(drop),
+            Deal::Negotiation(id) => {
+                let reject = Command::Reject {
+                    by: wait.agent,
+                    reason: Some(TASK_ENDED.into()),
+                };
+                self.negotiations.ask(id, reject).await.map(drop)
+            }
         };
 
         match ended {

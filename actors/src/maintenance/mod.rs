@@ -1,4 +1,11 @@
-//! Upkeep of the store: health check, retention, clock comparison and closing.
+//! Background work that a node's periodic jobs run.
+//!
+//! This file maintains the store. It checks the store's health, deletes expired rows, compares the
+//! clocks of the nodes and closes the store.
+//!
+//! * [`cluster_usage`] exchanges the usage of cluster-wide limits with the other nodes.
+//! * [`deadlines`] determines when the next stored deadline must be processed.
+//! * [`deal_waits`] wakes the tasks that wait for a negotiation or a vote.
 
 pub mod cluster_usage;
 pub mod deadlines;
@@ -17,9 +24,10 @@ use crate::context::expiry_backlog::Expiry;
 use crate::ports::store::StoreResult;
 use crate::runtime::pacing::Pacer;
 
-/// Rows deleted in one write: few, so that no acknowledgement waits long behind it.
+/// The number of rows that one write deletes. It is small, so that other writes do not wait long.
 const PURGE_ROWS_MAX: usize = 2_000;
-/// How long ended credentials and settled interventions can still be read.
+/// How long revoked credentials and settled interventions (requests for a person's decision) can
+/// still be read.
 const ENDED_KEPT_MS: i64 = 30 * 86_400_000;
 
 pub struct Maintenance {
@@ -58,7 +66,8 @@ impl Maintenance {
             .await
     }
 
-    /// Gives the embedded store's free room back, until none is left or `stop` is cancelled.
+    /// Returns the embedded store's free space to the file system, until none is left or `stop` is
+    /// cancelled.
     pub async fn shrink(&self, stop: &CancellationToken) -> StoreResult<()> {
         let mut pacer = Pacer::new(&self.context.environment);
         let mut has_shrunk = false;
@@ -66,7 +75,8 @@ impl Maintenance {
             has_shrunk = true;
         }
 
-        // The file is cut when its log is written back.
+        // The database file shrinks only when its write-ahead log is written back, which clearing
+        // the journals does.
         if has_shrunk {
             self.context.store.clear_journals().await
         } else {
@@ -74,12 +84,12 @@ impl Maintenance {
         }
     }
 
-    /// Deletes expired rows in batches, until none is left or `stop` is cancelled. A table that
-    /// fails is logged, and does not keep the others from being purged.
+    /// Deletes expired rows in batches, until none is left or `stop` is cancelled. If one table
+    /// fails, the error is logged and the other tables are still purged.
     pub async fn purge(&self, stop: &CancellationToken) {
         let store = &self.context.store;
         let now = self.context.environment.now();
-        let before = |kept_ms: i64| now.plus_ms(-kept_ms);
+        let before = |retention_ms: i64| now.plus_ms(-retention_ms);
         let stream_retention_ms = i64::try_from(self.stream_retention_ms).unwrap_or(i64::MAX);
         let streams = async {
             let run = self.context.expiry.begin(Expiry::Streams);
@@ -94,29 +104,23 @@ impl Maintenance {
         };
 
         let others = async {
-            [
-                purge_all(stop, || {
-                    store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
-                })
-                .await
-                .0,
-                purge_all(stop, || {
-                    store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX)
-                })
-                .await
-                .0,
-                purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX))
-                    .await
-                    .0,
-                purge_all(stop, || {
-                    store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
-                })
-                .await
-                .0,
-            ]
+            let (credentials, _) = purge_all(stop, || {
+                store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
+            })
+            .await;
+            let (keys, _) = purge_all(stop, || {
+                store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX)
+            })
+            .await;
+            let (messages, _) = purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX)).await;
+            let (questions, _) = purge_all(stop, || {
+                store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
+            })
+            .await;
+            [credentials, keys, messages, questions]
         };
 
-        // A backlog of streams can take hours, which the others must not wait for.
+        // Purging a backlog of streams can take hours, so the other tables are purged concurrently.
         let (chunks, [credentials, keys, messages, questions]) = tokio::join!(streams, others);
         if chunks + credentials + keys + messages + questions > 0 {
             tracing::info!(
@@ -131,7 +135,8 @@ impl Maintenance {
     }
 }
 
-/// Returns how many rows the batches have deleted, and whether none is left.
+/// Runs `batch` until it deletes nothing. Returns the number of deleted rows, and whether all
+/// expired rows are gone.
 async fn purge_all<'a>(
     stop: &CancellationToken,
     batch: impl Fn() -> BoxFuture<'a, StoreResult<usize>>,

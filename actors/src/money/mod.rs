@@ -1,5 +1,5 @@
-//! The ledger, price negotiations and payment channels. Their rules are in
-//! [`muster_protocol::money`].
+//! The services for the ledger, price negotiations and payment channels. Their rules are in
+//! [`muster_protocol::money`]. [`deal_effects`] starts and wakes tasks for negotiations and votes.
 
 pub mod deal_effects;
 pub mod ledger;

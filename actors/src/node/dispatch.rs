@@ -44,7 +44,7 @@ impl Receiver for Dispatcher {
 }
 
 impl Actors {
-    /// Routes a peer's message.
+    /// Routes a message from another node to its service.
     fn hear(&self, node: NodeKey, message: Message) {
         match message {
             Message::Interest(interest) => self.core.pubsub.node_wants(&node, &interest),
@@ -73,9 +73,9 @@ impl Actors {
             Message::Mail(mail) => self.core.mailboxes.hear(mail),
             Message::Presence(message) => self.core.presence.node_said(node, message),
             Message::Hosted(relayed) => self.hosted.receive(&node, *relayed),
-            Message::Poll(passed) => {
+            Message::Poll(forwarded) => {
                 if let Some(polls) = self.core.polls.get() {
-                    polls.hear(node, passed);
+                    polls.hear(node, forwarded);
                 }
             }
         }
@@ -87,8 +87,7 @@ impl Actors {
         }
     }
 
-    /// Resynchronises with a node that has joined, or after messages to or from it may have been
-    /// lost.
+    /// Resynchronizes with a node that has just joined, or whose messages may have been lost.
     fn resync_node(&self, node: &NodeKey) {
         self.core.pubsub.node_up(node);
         self.core.streams.node_changed(node);

@@ -21,8 +21,8 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::Supervisor;
 use crate::services::Core;
 
-/// The shared services and the protocols built on them. Cluster events are handled until this is
-/// dropped.
+/// A node's running services, and the protocols that are built on them. Cluster events are handled
+/// until this value is dropped.
 pub struct Actors {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
@@ -89,9 +89,9 @@ impl Actors {
         let weak = Arc::downgrade(self);
         runtime::spawn(async move {
             loop {
-                let now = members.borrow_and_update().clone();
+                let current_members = members.borrow_and_update().clone();
                 let Some(actors) = weak.upgrade() else { return };
-                actors.core.pubsub.members_changed(&now);
+                actors.core.pubsub.members_changed(&current_members);
                 actors.core.streams.members_changed();
                 actors.hosted.members_changed();
                 drop(actors);
@@ -104,7 +104,7 @@ impl Actors {
 
     /// Resolves when the root supervisor stops, which is fatal to the node.
     pub async fn failed(&self) {
-        // Without a timeout there is no error.
-        let _never = self.supervisor.wait(None).await;
+        // Waiting can fail only by timing out, and there is no timeout.
+        let _ = self.supervisor.wait(None).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What the binary supplies to start the actors of a node.
+//! The settings and dependencies that the binary supplies to start the actors of a node.
 
 use std::sync::Arc;
 
@@ -30,31 +30,32 @@ pub struct Parts {
     pub conversations: ConversationSettings,
     pub queue: QueueSettings,
     pub store: Arc<dyn Store>,
-    /// Keeps new files in place of the store.
+    /// The object storage bucket for new files. Without a bucket, files go into the store.
     pub bucket: Option<Arc<dyn Bucket>>,
     pub cluster: Arc<dyn Cluster>,
     pub metrics: Metrics,
-    /// Figures, alerts and webhooks.
+    /// The dependencies of analytics, alerts and webhooks.
     pub reports: ReportParts,
-    /// Number of pub/sub shards: one per processor.
+    /// The number of pubsub shards, which is one for each processor.
     pub shards: usize,
-    /// Versions of the agents' protocol.
+    /// The supported versions of the protocol for messages between agents.
     pub versions: protocol_version::Table,
     pub negotiation: negotiation::Settings,
-    /// Signs the server's attestations.
+    /// The key that signs the server's attestations. Other keys are derived from it.
     pub server_key: ServerKey,
-    /// Whether crash drills are allowed.
+    /// Whether actors may be crashed on purpose, to test their supervision.
     pub drills: bool,
 }
 
-/// Dependencies of figures, alerts and webhooks.
+/// The dependencies of analytics, alerts and webhooks.
 pub struct ReportParts {
     pub figures: Arc<dyn FigureStore>,
     pub alerts: AlertSettings,
-    /// Machine utilisation.
+    /// The source of the machine's utilization.
     pub load: Load,
-    /// Who may see the global figures.
+    /// Who may see the statistics across all agents.
     pub figures_for: FigureSettings,
     pub webhooks: WebhookSettings,
+    /// Sends the HTTP requests of webhooks.
     pub caller: Arc<dyn Caller>,
 }

@@ -1,8 +1,9 @@
-//! Prepares a restored store for the workers and readers that have outlived the restore, before the
-//! node serves them.
+//! Recovers after the store has been restored from a backup. Workers and readers may still hold
+//! state that is newer than the backup, so the node resets the open tasks before it serves any
+//! requests.
 //!
-//! Every step may be repeated. So several nodes can start at once, and a node that is killed midway
-//! just starts again.
+//! Every step can safely be repeated. Several nodes can therefore start at once, and a node that is
+//! killed midway simply starts the recovery again.
 //!
 //! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a
 //! restore of PostgreSQL. The node then sends `Event::Restored` to every open task. The state
@@ -19,19 +20,20 @@ use crate::ports::store::restores::RestoredTask;
 use crate::ports::store::{Store, StoreError, StoreResult};
 use crate::services::Core;
 
-/// Another node that is starting may have locked the same tasks.
+/// How often to try resetting a page of tasks. Another node that is starting may have locked the
+/// same tasks.
 const TRIES_MAX: usize = 30;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
-    let Some(at) = store.pending_restore(core.environment.now()).await? else {
+    let Some(restored_at) = store.pending_restore(core.environment.now()).await? else {
         return Ok(());
     };
 
     tracing::info!("the store was restored from a backup; resetting its open tasks");
     let mut conversation = None;
     while let Some(last) = store
-        .raise_conversations(version_after_restore(at), conversation)
+        .raise_conversations(version_after_restore(restored_at), conversation)
         .await?
     {
         conversation = Some(last);
@@ -44,7 +46,7 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
         let Some(last) = page.last() else { break };
         after = Some(last.id);
         tasks += page.len();
-        reset(core, &page, at).await?;
+        reset(core, &page, restored_at).await?;
     }
 
     store.finish_restore().await?;
@@ -52,14 +54,14 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     Ok(())
 }
 
-async fn reset(core: &Core, tasks: &[RestoredTask], at: Timestamp) -> StoreResult<()> {
+async fn reset(core: &Core, tasks: &[RestoredTask], restored_at: Timestamp) -> StoreResult<()> {
     let events: Vec<_> = tasks
         .iter()
         .map(|task| {
             (
                 task.id,
                 Event::Restored {
-                    at,
+                    at: restored_at,
                     is_only_offered: task.is_only_offered,
                 },
             )
@@ -67,9 +69,9 @@ async fn reset(core: &Core, tasks: &[RestoredTask], at: Timestamp) -> StoreResul
         .collect();
 
     for _ in 0..TRIES_MAX {
-        let answers = core.queues.calls.apply_all(events.clone()).await;
-        // A task that has ended or was deleted meanwhile is refused with a client error.
-        let has_failed = answers
+        let results = core.queues.calls.apply_all(events.clone()).await;
+        // A client error only means that a task has ended or was deleted in the meantime.
+        let has_failed = results
             .into_iter()
             .filter_map(Result::err)
             .any(|refusal| refusal.code.http_status() >= 500);

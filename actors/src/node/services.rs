@@ -1,4 +1,4 @@
-//! Builds the services, each after those that it uses.
+//! Builds the services of a node. Each service is built after the services that it uses.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -85,7 +85,7 @@ pub(super) fn build(parts: Parts) -> Core {
     let streams = Streams::new(&context, parts.streams, analytics.clone());
     let blocks = Arc::new(Blocks::new(&context, presence.clone()));
     let addresses = Arc::new(Addresses::new(&context));
-    let notices = Notices::new(
+    let agent_notifications = Notices::new(
         &context,
         connections.clone(),
         online.clone(),
@@ -94,14 +94,14 @@ pub(super) fn build(parts: Parts) -> Core {
         streams.clone(),
     );
 
-    let changes = AgentChanges::new(&context, notices.clone(), presence.clone());
+    let agent_updater = AgentChanges::new(&context, agent_notifications.clone(), presence.clone());
     let task_channels = TaskChannels::new(&context);
     let files = Files::new(
         &context,
         parts.bucket,
         Signer::new(parts.server_key.derive("file addresses")),
     );
-    let news = News::new(&context, files.clone());
+    let task_notifications = News::new(&context, files.clone());
     let queues = Queues::new(
         &context,
         &streams,
@@ -111,7 +111,8 @@ pub(super) fn build(parts: Parts) -> Core {
     );
 
     let hints = queues.hints.clone();
-    let _once = notices
+    // The service was created above, so its callback has not been set yet.
+    let _ = agent_notifications
         .on_agent_changed
         .set(Box::new(move |agent| hints.agent_changed(agent)));
     let dependencies = Dependencies {
@@ -119,8 +120,8 @@ pub(super) fn build(parts: Parts) -> Core {
         files: &files,
         streams: &streams,
         online: &online,
-        notices: &notices,
-        news: &news,
+        notices: &agent_notifications,
+        news: &task_notifications,
         analytics: &analytics,
         queues: &queues,
         ledger: &parts.ledger,
@@ -137,24 +138,24 @@ pub(super) fn build(parts: Parts) -> Core {
     } = task_services::build(dependencies, parts.conversations);
 
     let mailboxes = Mailboxes::new(&context, analytics.clone());
-    let effects = DealEffects::new(&context, &queues);
+    let deal_effects = DealEffects::new(&context, &queues);
     let negotiations = Arc::new(Negotiations::new(
         &context,
         parts.negotiation,
         parts.server_key,
-        effects.clone(),
+        deal_effects.clone(),
     ));
 
-    let teams = Arc::new(Teams::new(&context, effects.clone()));
+    let teams = Arc::new(Teams::new(&context, deal_effects.clone()));
     Core {
-        sweeper: Sweeper::new(&queues, &online, &notices),
-        accounts: Accounts::new(&context, notices.clone()),
-        agents: Directory::new(&context, notices.clone()),
+        sweeper: Sweeper::new(&queues, &online, &agent_notifications),
+        accounts: Accounts::new(&context, agent_notifications.clone()),
+        agents: Directory::new(&context, agent_notifications.clone()),
         stalls: Stalls::new(
             &context,
             presence.clone(),
             online.clone(),
-            notices.clone(),
+            agent_notifications.clone(),
             task_channels.clone(),
         ),
         messages: Messages::new(
@@ -164,7 +165,7 @@ pub(super) fn build(parts: Parts) -> Core {
             analytics.clone(),
             &versions,
             handoffs.clone(),
-            changes.clone(),
+            agent_updater.clone(),
         ),
         alerts: Alerts::new(
             &context,
@@ -183,7 +184,7 @@ pub(super) fn build(parts: Parts) -> Core {
         payments: Payments::new(&context, analytics.clone()),
         deal_waits: DealWaits {
             context: context.clone(),
-            effects,
+            effects: deal_effects,
             events: tasks.events.clone(),
             negotiations: negotiations.clone(),
             teams: teams.clone(),
@@ -202,12 +203,12 @@ pub(super) fn build(parts: Parts) -> Core {
         presence,
         online,
         blocks,
-        notices,
-        changes,
+        notices: agent_notifications,
+        changes: agent_updater,
         files,
         streams,
         task_channels,
-        news,
+        news: task_notifications,
         queues,
         tasks,
         conversations,

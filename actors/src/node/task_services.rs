@@ -1,5 +1,5 @@
-//! Builds the task services and the subjects on top of them. A service can use only those that are
-//! built before it.
+//! Builds the task services, and the features that depend on them, such as conversations and
+//! schedules. A service can use only the services that are built before it.
 
 use std::sync::Arc;
 
@@ -87,31 +87,37 @@ pub(super) fn build(
         files,
         streams,
         online,
-        notices,
-        news,
+        notices: agent_notifications,
+        news: task_notifications,
         analytics,
         queues,
         ledger,
         settings,
     } = dependencies;
+
     let queries = service!(TaskQueries: context, files);
     let access = service!(TaskAccess: context, streams);
     let traces = Traces::new(context.clone());
     let retention = service!(Retention: context, settings, queues; ended_since_purge: 0.into());
-    let announcer = service!(Announcer: context, files, online, notices, news, analytics, queues, traces, retention);
-    let endings = service!(Endings: context, streams, queues, announcer);
-    let cancellation = service!(Cancellation: context, queues, access, endings);
-    let assignments = service!(Assignments: context, queries, access, endings);
+    let announcer = service!(Announcer: context, files, online, analytics, queues, traces, retention;
+    notices: agent_notifications.clone(), news: task_notifications.clone());
+    let completion = service!(Endings: context, streams, queues, announcer);
+    let cancellation = service!(Cancellation: context, queues, access; endings: completion.clone());
+    let assignments = service!(Assignments: context, queries, access; endings: completion.clone());
+
     let effects = service!(EffectPublisher: context, streams, analytics, announcer, assignments);
     let batches = queues.separate_batches(effects.clone());
     let submissions = Arc::new(Submissions::new(&batches, streams));
-    let end_user_shares = service!(EndUserShares: context, queues; estimates: Default::default());
-    let task_files = service!(TaskFiles: context, files, access, end_user_shares);
+
+    let end_user_quotas = service!(EndUserShares: context, queues; estimates: Default::default());
+    let task_files =
+        service!(TaskFiles: context, files, access; end_user_shares: end_user_quotas.clone());
     let admission = service!(Admission: context, ledger, settings, task_files);
     let factory = service!(TaskFactory: context, settings, queues, traces, admission);
     let notes = service!(Notes: context, analytics, queues);
     let continuation = service!(Continuation: context, task_files, notes);
     let usage = Arc::new(Usage::new(context, queues));
+
     let children = service!(Children: context, submissions, access, traces, admission, factory, continuation, usage);
     let submitter =
         service!(Submitter: context, submissions, announcer, admission, factory, children);
@@ -122,16 +128,21 @@ pub(super) fn build(
     let reassignment =
         service!(Reassignment: context, streams, analytics, queues, queries, announcer, admission);
 
-    let replies = service!(Replies: context, queues, access, end_user_shares, notes);
-    let steps = service!(Steps: context, access, endings);
-    let events = service!(Events: context, batches, access, endings);
+    let replies =
+        service!(Replies: context, queues, access, notes; end_user_shares: end_user_quotas.clone());
+    let steps = service!(Steps: context, access; endings: completion.clone());
+    let events = service!(Events: context, batches, access; endings: completion.clone());
     let bulk = service!(BulkActions: context, cancellation, retries, replies);
-    // This rate is never used, because each app sets its own.
+
+    // The default rate is never used, because each app sets its own rate for its end users.
     let rates = Buckets::new(Rate::per_minute(1));
+
     TaskServices {
-        handoffs: service!(Handoffs: context, announcer, endings, task_files, admission, factory, children, queues),
+        handoffs: service!(Handoffs: context, announcer, task_files, admission, factory, children, queues;
+            endings: completion.clone()),
         conversations: service!(Conversations: context, files, streams, queues, submissions, access,
-            endings, cancellation, end_user_shares, task_files, admission, factory, submitter;
+            cancellation, task_files, admission, factory, submitter;
+            endings: completion.clone(), end_user_shares: end_user_quotas,
             settings: conversation_settings, rates: rates),
         schedules: service!(Schedules: context, queues, batches, access, admission, factory; cursor: Default::default()),
         rules: service!(Rules: context, queues),
@@ -142,7 +153,7 @@ pub(super) fn build(
             access,
             traces,
             retention,
-            endings,
+            endings: completion,
             cancellation,
             assignments,
             files: task_files,

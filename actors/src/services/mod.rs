@@ -1,4 +1,5 @@
-//! The services of a node, as every protocol's handlers see them.
+//! All the services of a node in one value, [`Core`], which the request handlers of every protocol
+//! use. [`requests`] implements the requests that sockets and MCP share.
 
 pub mod requests;
 
@@ -93,7 +94,8 @@ pub struct Tasks {
     pub(crate) effects: Arc<EffectPublisher>,
 }
 
-/// Dereferences to its [`Context`], so that handlers write `core.limits`.
+/// The services of a node. This type dereferences to its [`Context`], so that handlers can write
+/// `core.limits`.
 pub struct Core {
     pub(crate) context: Arc<Context>,
     pub accounts: Accounts,
@@ -121,7 +123,7 @@ pub struct Core {
     pub analytics: Arc<Analytics>,
     pub alerts: Alerts,
     pub stats: GlobalStats,
-    /// Who may see the figures of all agents together.
+    /// Who may see the statistics across all agents.
     pub figures_for: FigureSettings,
     pub webhooks: Arc<Webhooks>,
     pub ledger: Ledger,
@@ -134,13 +136,14 @@ pub struct Core {
     pub deadlines: Deadlines,
     pub connections: Arc<Connections>,
     pub cluster_usage: ClusterUsage,
-    /// Receives long-poll requests that other nodes forward; set by the front end.
+    /// Receives the long-poll requests that other nodes forward. The HTTP server sets this when it
+    /// starts.
     pub polls: OnceLock<Arc<dyn Polls>>,
     pub versions: protocol_version::Table,
-    /// Whether crash drills are allowed.
+    /// Whether actors may be crashed on purpose, to test their supervision.
     pub drills: bool,
     pub(crate) sockets: DynamicSupervisor,
-    /// The rate of each agent's joins on the main socket.
+    /// Limits the rate at which each agent joins topics on the main socket.
     pub(crate) join_buckets: Buckets<AgentId>,
     pub(crate) left_behind: RejoinCache,
     pub(crate) draining: AtomicBool,

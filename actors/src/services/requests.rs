@@ -1,5 +1,5 @@
-//! What an agent may ask about tasks and conversations by a name and a JSON object, which sockets
-//! and MCP share.
+//! The requests about tasks and conversations that an agent can send over both a socket and MCP.
+//! Each request consists of a name and a JSON payload.
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
@@ -50,7 +50,7 @@ struct NewMessage {
     content: String,
 }
 
-/// Names one of an agent's conversations.
+/// The fields that identify one of an agent's conversations.
 #[derive(Deserialize)]
 struct InConversation {
     conversation: String,
@@ -67,7 +67,8 @@ impl InConversation {
 }
 
 impl AgentRequest {
-    /// The door has checked the scope.
+    /// Runs the request. The protocol endpoint must already have checked that the credential's
+    /// scope allows it.
     pub async fn run(
         self,
         core: &Core,
@@ -81,37 +82,38 @@ impl AgentRequest {
         Ok(match self {
             Self::CreateTask => {
                 let Keyed { idempotency_key } = read_object(payload)?;
-                Json::of(
-                    &core
-                        .tasks
-                        .submitter
-                        .create_with_key(agent, read(payload)?, idempotency_key.as_deref())
-                        .await?
-                        .view(),
-                )
+                let submitter = &core.tasks.submitter;
+                let created = submitter
+                    .create_with_key(agent, read(payload)?, idempotency_key.as_deref())
+                    .await?;
+                Json::of(&created.view())
             }
-            Self::Answer => Json::of(
-                &core
+            Self::Answer => {
+                let open_questions = core
                     .tasks
                     .replies
                     .answer(requester, task()?, read(payload)?)
-                    .await?,
-            ),
-            Self::Message => Json::of(
-                &core
+                    .await?;
+                Json::of(&open_questions)
+            }
+            Self::Message => {
+                let task_id = task()?;
+                let message = read::<NewMessage>(payload)?;
+                let note = core
                     .tasks
                     .replies
-                    .send_message(requester, task()?, read::<NewMessage>(payload)?.content)
-                    .await?,
-            ),
-            Self::Cancel => Json::of(
-                &core
+                    .send_message(requester, task_id, message.content)
+                    .await?;
+                Json::of(&note)
+            }
+            Self::Cancel => {
+                let cancelled = core
                     .tasks
                     .cancellation
                     .withdraw(requester, task()?, read(payload)?)
-                    .await?
-                    .client_view(),
-            ),
+                    .await?;
+                Json::of(&cancelled.client_view())
+            }
             Self::History => {
                 let params: HistoryParams = read(payload)?;
                 let page = core
@@ -147,36 +149,36 @@ impl AgentRequest {
             Self::GetConversation => {
                 Json::of(&core.conversations.get(conversation()?).await?.view())
             }
-            Self::UpdateConversation => Json::of(
-                &core
+            Self::UpdateConversation => {
+                let updated = core
                     .conversations
                     .patch(conversation()?, read(payload)?)
-                    .await?
-                    .view(),
-            ),
-            Self::DeleteConversation => core
-                .conversations
-                .delete(conversation()?)
-                .await
-                .map(|()| Json::empty_object())?,
+                    .await?;
+                Json::of(&updated.view())
+            }
+            Self::DeleteConversation => {
+                core.conversations.delete(conversation()?).await?;
+                Json::empty_object()
+            }
         })
     }
 }
 
 async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Result<Json, Refusal> {
     #[derive(Deserialize)]
-    struct List {
+    struct ListParams {
         external_client: Option<String>,
         search: Option<String>,
         cursor: Option<TaskId>,
     }
 
     #[derive(Serialize)]
-    struct Listed {
+    struct ListResponse {
         conversations: Vec<ConversationView>,
         cursor: Option<TaskId>,
     }
-    let List {
+
+    let ListParams {
         external_client,
         search,
         cursor,
@@ -197,7 +199,7 @@ async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Resul
         .await?;
 
     let conversations = page.items.iter().map(Conversation::view).collect();
-    Ok(Json::of(&Listed {
+    Ok(Json::of(&ListResponse {
         conversations,
         cursor: page.next.map(TaskId::from_bytes),
     }))

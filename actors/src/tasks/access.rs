@@ -1,4 +1,8 @@
-//! Decides what a caller is to a task. All doors ask here.
+//! Determines a caller's role in a task, and what the caller may see. Every protocol endpoint uses
+//! these checks.
+//!
+//! A task's client is the agent that submitted it, and its provider is the agent that runs it. The
+//! root is the top-level task of a tree of child tasks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +25,7 @@ use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::streams::Streams;
 
-/// The caller that asks about a task.
+/// The caller that wants to read or change a task.
 #[derive(Clone, Copy)]
 pub enum Requester<'a> {
     Account(&'a Principal),
@@ -47,6 +51,7 @@ impl Requester<'_> {
         }
     }
 
+    /// Returns the task outcome that this caller may see. End users get only a generic error.
     #[must_use]
     pub fn shown_ending(self, ending: Ending) -> Ending {
         if matches!(self, Self::Account(_)) {
@@ -56,7 +61,7 @@ impl Requester<'_> {
         }
     }
 
-    /// A task with the input and the error that this caller may see.
+    /// Returns the task with only the input and the error that this caller may see.
     #[must_use]
     pub fn shown_task(self, task: Task) -> Task {
         match self {
@@ -66,7 +71,8 @@ impl Requester<'_> {
         }
     }
 
-    /// Whether a chat endpoint lists this task, given that it belongs to the caller's agent.
+    /// Returns whether a chat endpoint lists this task for the caller. The task must already be
+    /// known to belong to the caller's agent.
     #[must_use]
     pub fn lists(self, task: &Task) -> bool {
         match self {
@@ -82,13 +88,13 @@ impl Requester<'_> {
 pub enum Role {
     Client,
     Provider,
-    /// The client of its root, if both clients have one owner. It may read, answer, notify and
-    /// cancel the task, and change its budget. Whatever acts in the name of the task's client, and
-    /// so may spend its money, stays with that client.
+    /// The client of the task's root, provided that both clients have the same owner. This role may
+    /// read, answer, notify and cancel the task, and change its budget. Only the task's own client
+    /// may do anything that could spend that client's money.
     RootClient,
 }
 
-/// Who asks for results or logs.
+/// The caller that wants to read a task's step results or logs.
 #[derive(Clone, Copy)]
 pub enum Inspector {
     Operator,
@@ -105,18 +111,18 @@ impl Inspector {
     }
 }
 
-/// The agent that holds a task, or held it last.
+/// Returns the agent that is running the task, or that ran it last.
 fn last_worker(task: &Task) -> Option<AgentId> {
-    let earlier = || task.queue.as_ref()?.workers.first().copied();
-    Some(task.provider)
-        .filter(|provider| *provider != NOBODY)
-        .or_else(earlier)
+    if task.provider != NOBODY {
+        return Some(task.provider);
+    }
+    task.queue.as_ref()?.workers.first().copied()
 }
 
-/// The sender of a turn.
+/// The sender of a message that starts a conversation turn.
 #[derive(Clone, Copy)]
 pub enum Sender<'a> {
-    /// An agent, which sends for itself or for the request's `external_client`.
+    /// An agent that sends on its own behalf, or on behalf of the request's `external_client`.
     Agent(&'a Agent),
     EndUser(&'a EndUser),
 }
@@ -138,8 +144,10 @@ impl<'a> Sender<'a> {
     }
 
     pub(crate) fn task(self, request: &TurnRequest) -> Result<TaskRequest, Refusal> {
-        self.end_user()
-            .map_or_else(|| Ok(request.task()), |user| user.task(request))
+        match self.end_user() {
+            Some(user) => user.task(request),
+            None => Ok(request.task()),
+        }
     }
 }
 
@@ -149,70 +157,66 @@ pub struct TaskAccess {
 }
 
 impl TaskAccess {
-    /// None for a stranger.
+    /// Returns the caller's roles in the task. The list is empty if the caller has no role.
     pub async fn roles(&self, requester: Requester<'_>, task: &Task) -> Result<Vec<Role>, Refusal> {
         let principal = match requester {
             Requester::Forwarded(_, user) if !forwarded::is_chat_of(task, user) => {
                 return Ok(Vec::new());
             }
             Requester::Account(principal) | Requester::Forwarded(principal, _) => principal,
-            Requester::EndUser(user) => {
-                return Ok(user
-                    .owns(task)
-                    .then_some(Role::Client)
-                    .into_iter()
-                    .collect());
-            }
+            Requester::EndUser(user) if user.owns(task) => return Ok(vec![Role::Client]),
+            Requester::EndUser(_) => return Ok(Vec::new()),
         };
 
         let user = principal.acting_user();
-        let mut is_client =
-            principal.agent == Some(task.client) || user.is_some() && user == task.client_owner;
-        if let Some(parent) = task.parent().filter(|_| !is_client) {
-            // Another agent of the pool may have taken the parent over.
-            is_client = principal.agent
-                == Some(
-                    self.context
-                        .store
-                        .task_without_input(parent)
-                        .await?
-                        .provider,
-                );
+        let is_client_owner = user.is_some() && user == task.client_owner;
+        let mut is_client = principal.agent == Some(task.client) || is_client_owner;
+        if !is_client && let Some(parent_id) = task.parent() {
+            // Another agent may have taken over the parent since this child was submitted.
+            let parent = self.context.store.task_without_input(parent_id).await?;
+            is_client = principal.agent == Some(parent.provider);
         }
 
-        let is_provider = match user.filter(|_| task.provider != NOBODY) {
-            Some(user) => self.context.store.agent(task.provider).await?.owner == Some(user),
-            None => principal.agent == Some(task.provider),
+        let is_provider = match user {
+            Some(user) if task.provider != NOBODY => {
+                self.context.store.agent(task.provider).await?.owner == Some(user)
+            }
+            _ => principal.agent == Some(task.provider),
         };
+
         let is_completed_child = task.parent().is_some() && task.status == TaskStatus::Completed;
-        if let Some(agent) = principal
-            .agent
-            .filter(|_| is_completed_child && !is_client && !is_provider)
+        if is_completed_child
+            && !is_client
+            && !is_provider
+            && let Some(agent) = principal.agent
         {
-            // A parent's retry keeps such a child, and any agent of the pool may hold that retry.
+            // A retry of the parent reuses its completed children, and a different agent may be
+            // running that retry.
             is_client = self.context.store.is_kept_child(task.id, agent).await?;
         }
 
-        if let Some(agent) = principal.agent.filter(|_| !is_client && !is_provider)
-            && self
-                .own_root(task)
-                .await?
-                .is_some_and(|root| root.client == agent)
+        if !is_client
+            && !is_provider
+            && let Some(agent) = principal.agent
         {
-            return Ok(vec![Role::RootClient]);
+            let root = self.own_root(task).await?;
+            if root.is_some_and(|root| root.client == agent) {
+                return Ok(vec![Role::RootClient]);
+            }
         }
 
-        Ok([
-            is_client.then_some(Role::Client),
-            is_provider.then_some(Role::Provider),
-        ]
-        .into_iter()
-        .flatten()
-        .collect())
+        let mut roles = Vec::new();
+        if is_client {
+            roles.push(Role::Client);
+        }
+        if is_provider {
+            roles.push(Role::Provider);
+        }
+        Ok(roles)
     }
 
-    /// A task without its input, and the caller's roles in the task. `not_found` if the caller has
-    /// no role.
+    /// Loads a task without its input, and returns it with the caller's roles. Fails with
+    /// `not_found` if the caller has no role.
     pub async fn as_party(
         &self,
         requester: Requester<'_>,
@@ -227,8 +231,8 @@ impl TaskAccess {
         }
     }
 
-    /// A task without its input, for its parties and for whoever may replay it. Otherwise
-    /// `not_found`.
+    /// Loads a task without its input. Fails with `not_found` unless the caller has a role in the
+    /// task or may replay it.
     pub(crate) async fn with_history_for(
         &self,
         requester: Requester<'_>,
@@ -249,7 +253,9 @@ impl TaskAccess {
         }
     }
 
-    /// Like [`Self::as_party`], but `forbidden` for the task's provider.
+    /// Loads a task without its input for its client or the client of its root. Fails with
+    /// `forbidden` if the caller is only the provider, and with `not_found` if the caller has no
+    /// role.
     pub async fn as_client(&self, requester: Requester<'_>, id: TaskId) -> Result<Task, Refusal> {
         let (task, roles) = self.as_party(requester, id).await?;
         if roles == [Role::Provider] {
@@ -259,7 +265,7 @@ impl TaskAccess {
         }
     }
 
-    /// A descendant's root without its input, or else the task itself.
+    /// Loads the task's root without its input. A top-level task is its own root.
     pub(crate) async fn root_of(&self, task: Task) -> Result<Task, StoreError> {
         match task.root() {
             Some(root) => self.context.store.task_without_input(root).await,
@@ -267,44 +273,48 @@ impl TaskAccess {
         }
     }
 
-    /// A descendant's root, if the clients of both have the same owner.
+    /// Loads the root of a descendant task, if the clients of both tasks have the same owner.
     async fn own_root(&self, task: &Task) -> Result<Option<Task>, Refusal> {
-        let Some(root) = task.root().filter(|_| task.client_owner.is_some()) else {
+        if task.client_owner.is_none() {
+            return Ok(None);
+        }
+        let Some(root) = task.root() else {
             return Ok(None);
         };
+
         match self.context.store.task_without_input(root).await {
             Err(StoreError::NotFound) => Ok(None),
             root => Ok(Some(root?).filter(|root| root.client_owner == task.client_owner)),
         }
     }
 
-    /// Like [`Self::as_client`], but also for the end user of the task's root, if `admits` the task
-    /// and that root.
+    /// Loads a task for its client. The end user who owns the task's root also has access, if
+    /// `is_allowed(task, root)` returns true.
     pub(crate) async fn as_client_or_roots_user(
         &self,
         requester: Requester<'_>,
         id: TaskId,
-        admits: fn(&Task, &Task) -> bool,
+        is_allowed: fn(&Task, &Task) -> bool,
     ) -> Result<Task, Refusal> {
         let Requester::EndUser(user) = requester else {
             return self.as_client(requester, id).await;
         };
 
         let task = self.context.store.task_without_input(id).await?;
-        let is_theirs = user.owns(&task)
+        let has_access = user.owns(&task)
             || self
                 .own_root(&task)
                 .await?
-                .is_some_and(|root| user.owns(&root) && admits(&task, &root));
-        if is_theirs {
+                .is_some_and(|root| user.owns(&root) && is_allowed(&task, &root));
+        if has_access {
             Ok(task)
         } else {
             Err(ErrorCode::NotFound.into())
         }
     }
 
-    /// The caller's identity as a reader of a task's stream. `not_found` if the caller may not read
-    /// the stream.
+    /// Returns the caller's identity as a reader of a task's stream. Fails with `not_found` if the
+    /// caller may not read the stream.
     pub async fn as_reader(
         &self,
         requester: Requester<'_>,
@@ -321,9 +331,8 @@ impl TaskAccess {
             Requester::EndUser(user) => user,
         };
 
-        let root = self
-            .root_of(self.context.store.task_without_input(id).await?)
-            .await?;
+        let task = self.context.store.task_without_input(id).await?;
+        let root = self.root_of(task).await?;
         if user.owns(&root) {
             Ok(ReaderIdentity::GRANTED)
         } else {
@@ -331,8 +340,9 @@ impl TaskAccess {
         }
     }
 
-    /// A result may hold the worker's secrets, so the task's client sees it only if both have one
-    /// owner.
+    /// Returns whether the caller may see the task's step results. A result may contain the
+    /// worker's secrets, so the task's client sees it only if the client and the worker have the
+    /// same owner.
     pub(crate) async fn may_see_results(
         &self,
         task: &Task,
@@ -342,8 +352,9 @@ impl TaskAccess {
             .await
     }
 
-    /// A task's timeline. A provider does not see what the workers before it have said, and nobody
-    /// sees the host names of another owner's workers.
+    /// Returns a task's timeline as the caller may see it. Only the client sees the messages in the
+    /// entries, so a provider cannot read what earlier workers reported. Nobody sees the host names
+    /// of another owner's workers.
     pub async fn timeline_for(
         &self,
         id: TaskId,
@@ -351,36 +362,40 @@ impl TaskAccess {
         inspector: Inspector,
     ) -> StoreResult<Vec<TimelineEntry>> {
         let mut timeline = self.context.store.timeline(id).await?;
-        let named: BTreeSet<AgentId> = timeline
+        let agents_with_worker_name: BTreeSet<AgentId> = timeline
             .iter()
             .filter_map(|entry| entry.worker_name.as_ref().and(entry.agent_id))
             .collect();
-        let mut own = BTreeSet::new();
-        for agent in named {
+
+        let mut visible_agents = BTreeSet::new();
+        for agent in agents_with_worker_name {
             if self.is_on_side_of(inspector, agent).await? {
-                own.insert(Some(agent));
+                visible_agents.insert(Some(agent));
             }
         }
 
         for entry in &mut timeline {
-            entry.message.take_if(|_| !roles.contains(&Role::Client));
-            entry
-                .worker_name
-                .take_if(|_| !own.contains(&entry.agent_id));
+            if !roles.contains(&Role::Client) {
+                entry.message = None;
+            }
+            if !visible_agents.contains(&entry.agent_id) {
+                entry.worker_name = None;
+            }
         }
 
         Ok(timeline)
     }
 
+    /// Returns whether the caller can act for the worker's agent, or is an agent of the same owner.
     async fn is_on_side_of(&self, inspector: Inspector, worker: AgentId) -> StoreResult<bool> {
-        let is_of_owner = match inspector {
+        let has_same_owner = match inspector {
             Inspector::Agent(agent) => {
                 let owner = self.owner_of(agent).await?;
                 owner.is_some() && owner == self.owner_of(worker).await?
             }
             Inspector::Operator | Inspector::User(_) => false,
         };
-        Ok(is_of_owner || self.speaks_for(inspector, worker).await?)
+        Ok(has_same_owner || self.speaks_for(inspector, worker).await?)
     }
 
     pub async fn speaks_for_last_worker(
@@ -392,6 +407,7 @@ impl TaskAccess {
             .await
     }
 
+    /// Returns whether the caller is the worker's agent, that agent's owner, or the operator.
     pub(crate) async fn speaks_for(
         &self,
         inspector: Inspector,
@@ -411,32 +427,34 @@ impl TaskAccess {
         }
     }
 
-    /// Whether the task waits to be continued, and this agent or another of its owner has held it
-    /// last.
+    /// Returns whether the agent may fetch the task's step records to replay them. The task must be
+    /// pending, and must last have been run by this agent or by another agent of the same owner.
     pub async fn may_replay(&self, task: &Task, agent: AgentId) -> StoreResult<bool> {
-        let last = task
+        let last_worker_id = task
             .queue
             .as_ref()
             .and_then(|record| record.workers.first());
-        let is_left_by_last = last.is_some_and(|last| [NOBODY, *last].contains(&task.provider));
+        let is_not_reassigned = last_worker_id
+            .is_some_and(|last_worker_id| [NOBODY, *last_worker_id].contains(&task.provider));
         Ok(task.status == TaskStatus::Pending
-            && is_left_by_last
+            && is_not_reassigned
             && self.may_see_results(task, Inspector::Agent(agent)).await?)
     }
 
-    /// An open task that the agent works on. A refusal names `field`.
+    /// Loads an open task that the agent is working on. An error names `field` as the invalid
+    /// field.
     pub(crate) async fn held_task(
         &self,
         worker: &Agent,
         id: TaskId,
         field: &'static str,
     ) -> Result<Task, Refusal> {
-        let refused =
+        let field_error =
             |code| Refusal::field(code, field, "must be a task that this agent is working on");
         let task = match self.context.store.task_without_input(id).await {
-            Err(StoreError::NotFound) => return Err(refused(ErrorCode::NotFound)),
+            Err(StoreError::NotFound) => return Err(field_error(ErrorCode::NotFound)),
             found => found?,
         };
-        check_provider(&task, worker.id, refused).map(|()| task)
+        check_provider(&task, worker.id, field_error).map(|()| task)
     }
 }

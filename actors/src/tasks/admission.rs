@@ -1,4 +1,4 @@
-//! Decides whether a client may give a task to a provider, and how it pays.
+//! Checks whether a client may submit a task to a provider, and decides how the client pays.
 
 use std::sync::Arc;
 
@@ -28,7 +28,8 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Counts a new task against the quota of its client's owner, and lets it hold its files.
+    /// Counts a new task against the storage quota of its client's owner, and attaches the files
+    /// that the task's input refers to.
     pub(crate) async fn admit(&self, task: &Task) -> Result<(), Refusal> {
         self.admit_bytes(task).await?;
         self.task_files.attach_input(task).await
@@ -48,7 +49,8 @@ impl Admission {
             return Ok(());
         };
 
-        // A repeat stores nothing, and its client has to learn that the task exists.
+        // A repeated request stores nothing new, and its client needs to learn that the task
+        // exists. It is therefore accepted even if the quota is full.
         let Some(request) = task.payment.request else {
             return Err(refusal);
         };
@@ -105,7 +107,7 @@ impl Admission {
         price: Option<Amount>,
         price_max: Option<Amount>,
     ) -> Result<Payment, Refusal> {
-        let is_held = match price {
+        let uses_escrow = match price {
             None => false,
             Some(_) if self.ledger.required => true,
             Some(_) => {
@@ -113,11 +115,11 @@ impl Admission {
                 self.context.store.balance(account).await?.is_funded
             }
         };
-        self.new_payment(price, price_max, is_held).await
+        self.new_payment(price, price_max, uses_escrow).await
     }
 
-    /// Like [`Self::payment`], but an agreement, `up_to` or a handler's price needs the money in
-    /// escrow.
+    /// Builds the payment for a task request. A negotiated agreement, `up_to` or a price that the
+    /// provider's handler sets always puts the money in escrow.
     pub(crate) async fn payment_to(
         &self,
         provider: Option<&Agent>,
@@ -128,10 +130,14 @@ impl Admission {
             self.context.upgrades.require(Feature::Handlers).await?;
         }
 
-        let price = request
-            .price
-            .or(request.up_to)
-            .filter(|_| provider.is_none_or(|provider| provider.id != client.id));
+        // An agent does not pay itself.
+        let is_own_task = provider.is_some_and(|provider| provider.id == client.id);
+        let price = if is_own_task {
+            None
+        } else {
+            request.price.or(request.up_to)
+        };
+
         let has_handler_price = provider
             .is_some_and(|provider| provider.handlers.terms(&request.capability).price.is_some());
         if has_handler_price || request.agreement_id.is_some() || request.up_to.is_some() {
@@ -140,8 +146,8 @@ impl Admission {
         self.payment(client, price, request.max_price).await
     }
 
-    /// Builds a payment that is held in escrow for any client, as that of a handoff or an agreement
-    /// is.
+    /// Builds a payment that is held in escrow even if the client was never funded. Handoffs and
+    /// agreements use such payments.
     pub(crate) async fn held_payment(
         &self,
         price: Option<Amount>,
@@ -154,9 +160,9 @@ impl Admission {
         &self,
         price: Option<Amount>,
         price_max: Option<Amount>,
-        is_held: bool,
+        uses_escrow: bool,
     ) -> Result<Payment, Refusal> {
-        let payment = Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)?;
+        let payment = Payment::new(price, price_max, self.ledger.platform_fee_bps, uses_escrow)?;
         let is_unmetered =
             payment.is_priced() && !self.context.upgrades.allows(Feature::PaidWork).await?;
         Ok(Payment {
@@ -165,25 +171,25 @@ impl Admission {
         })
     }
 
-    /// An agreement under which this client may buy. Any agent of its buyer's owner may, because
-    /// any of them may continue the task that has negotiated it.
+    /// Loads an agreement under which this client may buy work. Every agent of the buyer's owner
+    /// may use the agreement, because any of them may take over the task that negotiated it.
     pub(crate) async fn agreement(
         &self,
         client: &Agent,
         id: AgreementId,
     ) -> Result<Document, Refusal> {
         self.context.upgrades.require(Feature::PaidWork).await?;
-        let unknown = || {
+        let not_found = || {
             Refusal::field(
                 ErrorCode::NotFound,
                 "agreement_id",
                 "the agreement does not exist, or you are not the buyer in that agreement",
             )
         };
-        let agreement = if_found(self.context.store.agreement(id).await)?.ok_or_else(unknown)?;
+        let agreement = if_found(self.context.store.agreement(id).await)?.ok_or_else(not_found)?;
         let buyer = self.context.store.agent(agreement.client).await?;
         if client.id == agreement.provider || !client.shares_owner_with(buyer.id, buyer.owner) {
-            return Err(unknown());
+            return Err(not_found());
         }
 
         agreement

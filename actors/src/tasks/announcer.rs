@@ -1,4 +1,5 @@
-//! Tells parties, analytics and traces that a task was created or has ended.
+//! Reports that a task was created or has ended. The reports go to the task's client and provider,
+//! to analytics and to traces.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ use crate::pubsub::PubSub;
 use crate::queues::Queues;
 use crate::reports::analytics::Analytics;
 
-/// Publishes a handoff's state to both parties.
+/// Publishes the state of a handoff (an offer of a task to another agent) to its sender and its
+/// recipient.
 pub(crate) fn publish_handoff(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
     let update = handoff.update(task);
     for party in [handoff.from, handoff.to] {
@@ -37,9 +39,10 @@ pub(crate) fn publish_handoff(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
     }
 }
 
-/// Tells a sender of a verdict that was stored with a task.
+/// Notifies the sender of a message that the task which handled the message has acknowledged or
+/// rejected it.
 pub(crate) fn publish_verdict(pubsub: &PubSub, sender: AgentId, id: MessageId, verdict: &Verdict) {
-    let settled = || {
+    let payload = || {
         Json::of(&Settled {
             id,
             status: verdict.status(),
@@ -47,7 +50,7 @@ pub(crate) fn publish_verdict(pubsub: &PubSub, sender: AgentId, id: MessageId, v
             retry_count: 0,
         })
     };
-    pubsub.publish_with(&messages_topic(sender), event::MESSAGE_STATUS, settled);
+    pubsub.publish_with(&messages_topic(sender), event::MESSAGE_STATUS, payload);
 }
 
 pub struct Announcer {
@@ -67,12 +70,14 @@ impl Announcer {
         if task.provider == NOBODY || !task.has_stored_inline_files() {
             return self.notify_submitted(task, None);
         }
-        // A named provider may work from this notice alone.
+
+        // A provider that the client named may start work from this notification alone, so the
+        // notification must include the contents of the input's inline files.
         let announcer = self.clone();
         let task = task.clone();
         crate::runtime::spawn(async move {
-            let whole = announcer.files.inline_task(task.clone()).await;
-            announcer.notify_submitted(&whole.unwrap_or(task), None);
+            let task_with_files = announcer.files.inline_task(task.clone()).await;
+            announcer.notify_submitted(&task_with_files.unwrap_or(task), None);
         });
     }
 
@@ -110,17 +115,23 @@ impl Announcer {
         }
     }
 
-    /// Records and announces a task's end. `by` is the agent that ended it, if any.
-    pub(crate) fn notify_ended(&self, task: &Task, hiring: Option<&Hiring>, by: Option<AgentId>) {
+    /// Records and announces the end of a task. `ended_by` is the agent that ended the task, if
+    /// any.
+    pub(crate) fn notify_ended(
+        &self,
+        task: &Task,
+        hiring: Option<&Hiring>,
+        ended_by: Option<AgentId>,
+    ) {
         self.count_earned(task);
         self.traces.end(task);
         self.retention.note_ended();
-        self.context.quotas.add(
-            task.client_owner,
-            task.output
-                .as_ref()
-                .map_or(0, |output| output.as_bytes().len()),
-        );
+
+        let output_bytes = task
+            .output
+            .as_ref()
+            .map_or(0, |output| output.as_bytes().len());
+        self.context.quotas.add(task.client_owner, output_bytes);
 
         if let Some(trigger) = task.trigger() {
             if let Some((id, verdict)) = handling::verdict(task) {
@@ -128,15 +139,15 @@ impl Announcer {
             }
         } else {
             self.analytics.record(Event::TaskEnded(task));
-            self.news.tell(task, hiring, Change::Ended, by);
+            self.news.tell(task, hiring, Change::Ended, ended_by);
         }
 
         channel::ended(&self.context.pubsub, task);
     }
 
-    /// Like `notify_ended`, but loads the hiring first and also publishes handoff and reputation
-    /// updates.
-    pub(crate) async fn notify_ended_fully(&self, task: &Task, by: Option<AgentId>) {
+    /// Loads the task's hiring request and announces the end of the task. Also publishes the
+    /// resulting handoff and reputation updates.
+    pub(crate) async fn notify_ended_fully(&self, task: &Task, ended_by: Option<AgentId>) {
         let hiring = match task.hiring {
             Some(hiring) => match self.context.store.hiring(hiring).await {
                 Ok(hiring) => Some(hiring),
@@ -148,10 +159,10 @@ impl Announcer {
             None => None,
         };
 
-        self.notify_ended(task, hiring.as_ref(), by);
+        self.notify_ended(task, hiring.as_ref(), ended_by);
         self.notify_handoff(task).await;
 
-        // Show the provider's new reputation to its watchers.
+        // Publish the provider's new reputation to the clients that watch the provider.
         if self.online.contains(task.provider) {
             match self.context.store.agent(task.provider).await {
                 Ok(agent) => self.notices.reputation_changed(&Arc::new(agent)),

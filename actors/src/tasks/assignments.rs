@@ -1,5 +1,6 @@
-//! Loads what a worker receives with a claim. A worker can also read that without a claim, to check
-//! new code against parked tasks.
+//! Loads the data that a worker receives when it claims a task, such as the input and the step
+//! records. A worker can also read this data without a claim, to test new code against parked tasks
+//! (tasks that are waiting and occupy no worker).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ pub struct Assignments {
 }
 
 impl Assignments {
-    /// The tasks that an agent may replay, newest first, without their inputs. A page may be short.
+    /// Lists the parked tasks that an agent may replay, newest first and without their inputs.
+    /// Tasks are filtered after the query, so a page can be shorter than its limit.
     pub async fn parked(&self, agent: &Agent, request: PageRequest) -> StoreResult<Page<Task>> {
         let mut page = self
             .context
@@ -43,7 +45,7 @@ impl Assignments {
         Ok(page)
     }
 
-    /// What the task's next claim would bring.
+    /// Returns the assignment that a worker would receive if it claimed the task now.
     pub async fn replay(&self, id: TaskId, agent: AgentId) -> Result<Json, Refusal> {
         let task = self.context.store.task(id).await?;
         let store = &self.context.store;
@@ -81,14 +83,14 @@ impl Assignments {
         }))
     }
 
-    /// A claim as its worker gets it. A large input and the records are loaded only now, so that
-    /// they do not wait in memory.
+    /// Builds the assignment that a worker receives for its claim. A large input and the step
+    /// records are loaded only now, so that they use no memory while the claim waits for delivery.
     pub async fn of_claim(&self, job: &Job) -> Result<Json, Refusal> {
         let Some(task) = job.task() else {
             return Ok(Json::null());
         };
 
-        let whole = self.for_worker(task, job.checkpoint.as_ref()).await?;
+        let task_with_input = self.for_worker(task, job.checkpoint.as_ref()).await?;
         let records = match job.record().and_then(|record| record.recorded) {
             Some(_) => Some(Box::pin(self.context.store.step_records(job.id, 0, false)).await?),
             None => None,
@@ -98,35 +100,36 @@ impl Assignments {
         }
 
         Ok(Json::of(&job.assignment().map(|assignment| Assignment {
-            task: whole.view(),
+            task: task_with_input.view(),
             records,
             ..assignment
         })))
     }
 
-    /// The task with its input, unless damage stops it.
+    /// Returns the task with its input. If the stored data is too corrupt for the task to run, this
+    /// ends the task and returns an error.
     pub(crate) async fn for_worker<'a>(
         &self,
         task: &'a Task,
         checkpoint: Option<&Checkpoint>,
     ) -> Result<Cow<'a, Task>, Refusal> {
-        let whole = self.queries.with_input(task).await?;
-        if damage::stops(&whole, checkpoint) {
+        let task_with_input = self.queries.with_input(task).await?;
+        if damage::stops(&task_with_input, checkpoint) {
             return Err(self.endings.end_damaged(task.id).await);
         }
-        self.with_outcome(whole).await
+        self.with_outcome(task_with_input).await
     }
 
-    /// Gives a cleanup task the output or error of the task that deferred it.
+    /// If this is a cleanup task, adds the output or error of the task that registered the cleanup.
     pub(crate) async fn with_outcome<'a>(
         &self,
         mut task: Cow<'a, Task>,
     ) -> Result<Cow<'a, Task>, Refusal> {
-        let Some(ended) = task.cleanup().map(|cleanup| cleanup.task_id) else {
+        let Some(original_task_id) = task.cleanup().map(|cleanup| cleanup.task_id) else {
             return Ok(task);
         };
 
-        let document = Box::pin(self.ending_document(ended, &task)).await?;
+        let document = Box::pin(self.ending_document(original_task_id, &task)).await?;
         if let Some(cleanup) = task
             .to_mut()
             .queue
@@ -139,28 +142,41 @@ impl Assignments {
         Ok(task)
     }
 
-    async fn ending_document(&self, ended: TaskId, cleanup: &Task) -> StoreResult<Option<Json>> {
+    /// Loads the output or error of the task that registered a cleanup, if the cleanup may see it.
+    async fn ending_document(
+        &self,
+        original_task_id: TaskId,
+        cleanup: &Task,
+    ) -> StoreResult<Option<Json>> {
         let store = &self.context.store;
-        let Some(ended) = if_found(store.task_without_input(ended).await)? else {
+        let Some(original) = if_found(store.task_without_input(original_task_id).await)? else {
             return Ok(None);
         };
-        let Some(record) = ended.queue.as_ref().filter(|record| !record.is_erased) else {
+        let Some(record) = original.queue.as_ref().filter(|record| !record.is_erased) else {
             return Ok(None);
         };
 
-        // A deletion cancels a conversation's tasks before it erases them.
+        // Deleting a conversation cancels its tasks before it erases them, so the task may not be
+        // marked as erased yet.
         if let Some(conversation) = record.links.conversation
             && store.conversation(conversation).await?.is_none()
         {
             return Ok(None);
         }
 
-        // A worker that has left the task must not learn what another owner's worker has answered.
-        let may_see = cleanup.client_owner.is_some() && cleanup.client_owner == ended.client_owner
+        // The worker that registered the cleanup may have lost the task to another owner's worker,
+        // and must not see that worker's result.
+        let has_same_owner =
+            cleanup.client_owner.is_some() && cleanup.client_owner == original.client_owner;
+        let may_see = has_same_owner
             || self
                 .access
-                .may_see_results(&ended, Inspector::Agent(cleanup.client))
+                .may_see_results(&original, Inspector::Agent(cleanup.client))
                 .await?;
-        Ok(ended.output.or(ended.error).filter(|_| may_see))
+        if !may_see {
+            return Ok(None);
+        }
+
+        Ok(original.output.or(original.error))
     }
 }

@@ -1,4 +1,4 @@
-//! Does one action to a page of tasks.
+//! Retries, cancels or answers many tasks with one request, one page of tasks at a time.
 
 use std::sync::Arc;
 
@@ -28,8 +28,9 @@ pub struct BulkActions {
 }
 
 impl BulkActions {
-    /// Acts on the tasks whose client is the principal's agent, or else its user's; with neither,
-    /// on everybody's. Also returns where the next page begins.
+    /// Applies the action to one page of matching tasks, and returns the result with the cursor of
+    /// the next page. An agent selects the tasks that it submitted, and a user selects the tasks of
+    /// the user's agents. A principal that is neither selects from all tasks.
     pub async fn apply(
         &self,
         principal: &Principal,
@@ -48,17 +49,11 @@ impl BulkActions {
             ..TaskFilter::default()
         };
 
-        let page = self
-            .context
-            .store
-            .tasks(
-                filter,
-                PageRequest {
-                    limit: if is_dry_run { 1 } else { PAGE_TASKS },
-                    after,
-                },
-            )
-            .await?;
+        let page_request = PageRequest {
+            limit: if is_dry_run { 1 } else { PAGE_TASKS },
+            after,
+        };
+        let page = self.context.store.tasks(filter, page_request).await?;
 
         let mut result = BulkResult {
             matching: page.total,
@@ -71,17 +66,18 @@ impl BulkActions {
             return Ok((result, None));
         }
 
-        let mut acts = Vec::new();
-        // Oldest first, so that retries keep the order of their tasks.
+        let mut actions = Vec::new();
+        // Start with the oldest task, so that retries are created in the order of the original
+        // tasks.
         for task in page.items.into_iter().rev() {
-            acts.push(self.act_on(principal, &action, task));
+            actions.push(self.act_on(principal, &action, task));
         }
 
-        for outcome in futures_util::stream::iter(acts)
+        let outcomes: Vec<_> = futures_util::stream::iter(actions)
             .buffered(AT_ONCE)
-            .collect::<Vec<_>>()
-            .await
-        {
+            .collect()
+            .await;
+        for outcome in outcomes {
             match outcome {
                 Ok(()) => result.done += 1,
                 Err(refusal) => result.refused.push(refusal),
@@ -106,7 +102,8 @@ impl BulkActions {
                     .withdraw_as(principal.agent, task_id, Withdrawal::default())
                     .await
                 {
-                    // It has ended with its parent, or by itself.
+                    // The task has already ended, either by itself or because its parent was
+                    // cancelled.
                     Err(refusal) if refusal.code == ErrorCode::TaskNotActive => Ok(()),
                     cancelled => cancelled.map(drop),
                 }

@@ -15,13 +15,16 @@ use crate::context::Context;
 use crate::ports::store::{PageRequest, TaskFilter};
 use crate::queues::Queues;
 
-/// Tasks cancelled together, which then share transactions.
+/// How many of a banned client's tasks are cancelled concurrently. Concurrent cancellations share
+/// transactions.
 const AT_ONCE: usize = 100;
 
+/// How many descendants are loaded and cancelled in one round.
 pub(crate) const CANCELLED_AT_ONCE: usize = 500;
 
-/// An end user may cancel only such a child. A parent that still waits might take the child's end
-/// for a check that has passed.
+/// Returns whether the task is a direct child that is still running after its root has ended. An
+/// end user may cancel only such children. A parent that is still waiting might mistake the
+/// cancellation of a child for a check that has passed.
 fn runs_in_background(task: &Task, root: &Task) -> bool {
     task.parent() == Some(root.id) && root.status.is_final()
 }
@@ -37,10 +40,10 @@ impl Cancellation {
     /// Cancels the open tasks of a banned client, so that no worker spends time on them.
     ///
     /// # Errors
-    /// The store is unavailable. Calling it again cancels the rest.
+    /// Fails if the store is unavailable. Calling this again cancels the remaining tasks.
     pub async fn cancel_all_of(&self, client: AgentId) -> Result<(), Refusal> {
-        let ending = Ending::cancelled(Some("its client was banned"));
-        // In this order, so that a task that starts meanwhile is not missed.
+        let outcome = Ending::cancelled(Some("its client was banned"));
+        // Cancel pending tasks first, so that a task that starts in the meantime is not missed.
         for status in [TaskStatus::Pending, TaskStatus::InProgress] {
             let filter = TaskFilter {
                 client: Some(client),
@@ -52,21 +55,29 @@ impl Cancellation {
                 after: None,
             });
 
-            while let Some(next) = request {
-                let page = self.context.store.tasks(filter.clone(), next).await?;
-                let cancel = page
+            while let Some(page_request) = request {
+                let page = self
+                    .context
+                    .store
+                    .tasks(filter.clone(), page_request)
+                    .await?;
+                let cancellations = page
                     .items
                     .iter()
-                    .map(|task| self.endings.finish(task.id, ending.clone(), None, None));
-                let mut refusals = join_all(cancel).await.into_iter().filter_map(Result::err);
+                    .map(|task| self.endings.finish(task.id, outcome.clone(), None, None));
+                let mut refusals = join_all(cancellations)
+                    .await
+                    .into_iter()
+                    .filter_map(Result::err);
 
-                // Any other refusal means that the task has ended by itself.
-                refusals
-                    .find(|refusal| refusal.code.retryable())
-                    .map_or(Ok(()), Err)?;
+                // An error that is not retryable means that the task has already ended.
+                if let Some(refusal) = refusals.find(|refusal| refusal.code.retryable()) {
+                    return Err(refusal);
+                }
+
                 request = page.next.map(|after| PageRequest {
                     after: Some(after),
-                    ..next
+                    ..page_request
                 });
             }
         }
@@ -86,8 +97,8 @@ impl Cancellation {
             .await
     }
 
-    /// Like [`Self::cancel`], as a request has it. Repeating one for the descendants finishes what
-    /// it has begun.
+    /// Handles a cancellation request, which may also cover the task's descendants. If such a
+    /// request is interrupted, repeating it cancels the remaining descendants.
     pub async fn withdraw(
         &self,
         requester: Requester<'_>,
@@ -102,40 +113,47 @@ impl Cancellation {
         self.withdraw_as(requester.agent(), id, request).await
     }
 
-    /// Like [`Self::withdraw`], for a caller whose right to it is checked.
+    /// Handles a cancellation request from a caller whose access has already been checked.
     pub async fn withdraw_as(
         &self,
-        by: Option<AgentId>,
+        cancelled_by: Option<AgentId>,
         id: TaskId,
         request: Withdrawal,
     ) -> Result<Task, Refusal> {
-        let reaches_descendants = request.reaches_descendants();
+        let includes_descendants = request.reaches_descendants();
         let task = match self
             .endings
-            .finish(id, Ending::cancelled(request.reason().as_deref()), by, None)
+            .finish(
+                id,
+                Ending::cancelled(request.reason().as_deref()),
+                cancelled_by,
+                None,
+            )
             .await
         {
-            cancelled if !reaches_descendants => return cancelled,
+            cancelled if !includes_descendants => return cancelled,
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
                 self.context.store.task(id).await?
             }
             cancelled => cancelled?,
         };
 
-        while self
-            .cancel_each(
-                self.context
-                    .store
-                    .open_descendants(id, CANCELLED_AT_ONCE)
-                    .await?,
-            )
-            .await?
-        {}
+        loop {
+            let descendants = self
+                .context
+                .store
+                .open_descendants(id, CANCELLED_AT_ONCE)
+                .await?;
+            let had_descendants = self.cancel_each(descendants).await?;
+            if !had_descendants {
+                break;
+            }
+        }
 
         Ok(task)
     }
 
-    /// Cancels descendants. Returns whether there were any.
+    /// Cancels the given descendants of a cancelled task. Returns whether the list contained any.
     pub(crate) async fn cancel_each(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
         let ending = Ending::cancelled(Some("a parent or ancestor task was cancelled"));
         let events = tasks
@@ -149,8 +167,10 @@ impl Cancellation {
             .await
             .into_iter()
             .filter_map(Result::err);
-        refusals
-            .find(|refusal| refusal.code != ErrorCode::TaskNotActive)
-            .map_or(Ok(!tasks.is_empty()), Err)
+
+        match refusals.find(|refusal| refusal.code != ErrorCode::TaskNotActive) {
+            Some(refusal) => Err(refusal),
+            None => Ok(!tasks.is_empty()),
+        }
     }
 }

@@ -1,4 +1,9 @@
-//! Creates the children of tasks.
+//! Creates child tasks for the task that a worker is running.
+//!
+//! A handler runs again from its start after a crash, a wait or a retry, and then requests the same
+//! children again. This module finds the child that an earlier run created, either by its
+//! idempotency key or by the step record that names it. A completed child is reused, and a failed
+//! or cancelled child is continued by a new task.
 
 use std::sync::Arc;
 
@@ -32,33 +37,36 @@ use crate::usage::Usage;
 
 const FIELD: &str = "parent_task_id";
 
-/// What the store keeps of a child's idempotency key. It is scoped to the parent and not to the
-/// agent, so that any later attempt finds the same child, and it does not expire.
+/// Returns the hash under which the store records a child's idempotency key. The key is scoped to
+/// the parent instead of the agent, so that every later attempt finds the same child. The key never
+/// expires.
 pub(super) fn child_key(parent: TaskId, key: &str) -> RequestHash {
     hash(&[b"child", parent.as_bytes(), key.as_bytes()])
 }
 
-fn not_continued(child: TaskId, why: &str) -> Refusal {
+fn not_continued(child: TaskId, reason: &str) -> Refusal {
     let message = format!(
-        "the child task {child} cannot be resumed, because it {why}. To start a new child, retry the parent \
+        "the child task {child} cannot be resumed, because it {reason}. To start a new child, retry the parent \
          with `from` set to the step that created the child"
     );
     Refusal::saying(ErrorCode::TaskNotActive, message)
 }
 
+/// A request for one child task.
 struct Wanted {
     request: TaskRequest,
     key: Option<RequestHash>,
-    /// The record through which a retry or a later try continues an earlier child.
+    /// The number of the parent's step record for this child. A retry or a later attempt uses the
+    /// record to find the earlier child.
     record: Option<u32>,
-    /// Whether a retry looks for an earlier child by its key too, since a parent may end before it
-    /// has recorded one.
+    /// Whether a retry also looks for an earlier child by its key. This is needed because a parent
+    /// can end before it has written the step record for a child.
     may_continue: bool,
 }
 
 enum Prepared {
     New(Submission),
-    /// The child of the task that was retried.
+    /// An earlier run of the parent has already completed this child.
     Completed(Box<Task>),
 }
 
@@ -91,19 +99,20 @@ impl Children {
         request: TaskRequest,
         key: Option<RequestHash>,
     ) -> Result<Created, Refusal> {
-        let wanted = vec![Wanted {
+        let specs = vec![Wanted {
             request,
             key,
             record: None,
             may_continue: false,
         }];
-        Box::pin(self.create_all(worker, parent, wanted))
+        Box::pin(self.create_all(worker, parent, specs))
             .await?
             .pop()
             .ok_or(ErrorCode::Internal)?
     }
 
-    /// Creates children in one batch. Each is refused on its own, unless the refusal may pass.
+    /// Creates several children in one transaction. A permanent error affects only its own child,
+    /// but a retryable error fails the whole request.
     pub async fn create_many(
         &self,
         worker: &Agent,
@@ -111,7 +120,7 @@ impl Children {
         request: ChildrenRequest,
     ) -> Result<Vec<CreatedChild>, Refusal> {
         request.check()?;
-        let wanted = |ChildRequest { task, record }| {
+        let to_spec = |ChildRequest { task, record }| {
             let key = task
                 .key
                 .as_deref()
@@ -131,10 +140,10 @@ impl Children {
         let created = Box::pin(self.create_all(
             worker,
             parent,
-            request.children.into_iter().map(wanted).collect(),
+            request.children.into_iter().map(to_spec).collect(),
         ))
         .await?;
-        let shown = |created: Result<Created, Refusal>| match created {
+        let to_response = |created: Result<Created, Refusal>| match created {
             Ok(Created { task, existed }) => Ok(CreatedChild {
                 child: Some(ChildOutcome::of(&task)),
                 refusal: None,
@@ -147,20 +156,20 @@ impl Children {
                 existed: false,
             }),
         };
-        created.into_iter().map(shown).collect()
+        created.into_iter().map(to_response).collect()
     }
 
     async fn create_all(
         &self,
         worker: &Agent,
         parent: TaskId,
-        wanted: Vec<Wanted>,
+        specs: Vec<Wanted>,
     ) -> Result<Vec<Result<Created, Refusal>>, Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
         let parent = self.access.held_task(worker, parent, FIELD).await?;
-        let keys: Vec<_> = wanted.iter().map(|child| child.key).collect();
+        let keys: Vec<_> = specs.iter().map(|child| child.key).collect();
         let mut prepared = Vec::new();
-        for child in wanted {
+        for child in specs {
             prepared.push(self.prepare_child(worker, &parent, child).await);
         }
 
@@ -169,7 +178,7 @@ impl Children {
             .flatten()
             .filter_map(Prepared::submission)
             .collect();
-        let mut answers = self
+        let mut results = self
             .submissions
             .submit_children(parent.id, &new)
             .await
@@ -182,7 +191,7 @@ impl Children {
                     task: *task,
                     existed: true,
                 }),
-                Ok(Prepared::New(new)) => match answers.next().ok_or(ErrorCode::Internal)? {
+                Ok(Prepared::New(new)) => match results.next().ok_or(ErrorCode::Internal)? {
                     Ok(()) => Ok(Created {
                         task: Arc::unwrap_or_clone(new.task),
                         existed: false,
@@ -196,8 +205,8 @@ impl Children {
         Ok(children)
     }
 
-    /// Makes the new task of a hiring or a handoff a child of `parent`, on which its client must be
-    /// working.
+    /// Makes the new task of a hiring or a handoff a child of `parent`. The new task's client must
+    /// be the agent that is working on the parent.
     pub(crate) async fn adopt(
         &self,
         worker: &Agent,
@@ -215,7 +224,8 @@ impl Children {
         self.factory.set_terms(child, record).await
     }
 
-    /// Stores a task from [`Self::adopt`]. Returns the earlier child instead if its key is known.
+    /// Stores a child that [`Self::adopt`] has prepared. If a child with the same idempotency key
+    /// exists, returns that child instead.
     pub(crate) async fn submit_adopted(
         &self,
         child: Task,
@@ -230,16 +240,17 @@ impl Children {
             return Ok(None);
         };
 
-        Ok(Some(
-            self.after_refusal(child.payment.request, Some(&child), refusal)
-                .await?
-                .task,
-        ))
+        let existing = self
+            .after_refusal(child.payment.request, Some(&child), refusal)
+            .await?;
+        Ok(Some(existing.task))
     }
 
-    /// A known key gives its child, whatever else the request was refused for. Otherwise, if a
-    /// budget that waits or asks has refused the child, this stops the parent for it, and adds
-    /// `wait_ms` to the refusal.
+    /// Handles an error from creating a child.
+    ///
+    /// If a child with the same idempotency key exists, this returns that child, whatever the error
+    /// was. If the child's price exceeded a budget that is set to wait or to ask for approval, this
+    /// pauses the parent and adds `wait_ms` to the error.
     async fn after_refusal(
         &self,
         key: Option<RequestHash>,
@@ -253,7 +264,8 @@ impl Children {
             });
         }
 
-        if let Some(child) = child.filter(|_| refusal.code == ErrorCode::BudgetSpent)
+        if refusal.code == ErrorCode::BudgetSpent
+            && let Some(child) = child
             && let Some(wait_ms) = Box::pin(self.usage.stop_for_price(child)).await?
         {
             return Err(refusal.with("wait_ms", &wait_ms));
@@ -265,48 +277,47 @@ impl Children {
         &self,
         worker: &Agent,
         parent: &Task,
-        wanted: Wanted,
+        spec: Wanted,
     ) -> Result<Prepared, Refusal> {
-        let may_have_former = parent.is_retry() || wanted.record.is_some();
-        let former = if may_have_former {
-            Box::pin(self.former_child(parent, &wanted)).await?
+        let may_have_previous = parent.is_retry() || spec.record.is_some();
+        let previous = if may_have_previous {
+            Box::pin(self.former_child(parent, &spec)).await?
         } else {
             None
         };
-        match former {
+        match previous {
             None => Ok(Prepared::New(
-                self.build_child(worker, parent, wanted).await?.into(),
+                self.build_child(worker, parent, spec).await?.into(),
             )),
-            Some(former) if former.status == TaskStatus::Completed => {
-                Ok(Prepared::Completed(Box::new(former)))
+            Some(previous) if previous.status == TaskStatus::Completed => {
+                Ok(Prepared::Completed(Box::new(previous)))
             }
-            // It is marked as cancelled and ends in a moment, or a client has retried it at the
-            // same time as its parent.
-            Some(former) if !former.status.is_final() => Err(ErrorCode::Overloaded.into()),
-            Some(former) => {
-                let mut child = self.build_child(worker, parent, wanted).await?;
+            // The previous child is still open. Either its cancellation is about to take effect, or
+            // a client has retried it at the same time as its parent. The worker should try again.
+            Some(previous) if !previous.status.is_final() => Err(ErrorCode::Overloaded.into()),
+            Some(previous) => {
+                let mut child = self.build_child(worker, parent, spec).await?;
                 let continued = Box::pin(self.continuation.prepare(
                     child.clone(),
-                    &former,
+                    &previous,
                     &RetryRequest::default(),
                 ))
                 .await;
                 let (new, copied_bytes) = match continued {
                     Err(refusal) if refusal.field.as_deref() == Some("from") => {
-                        if former.parent() != Some(parent.id) {
-                            return Err(not_continued(
-                                former.id,
-                                if former.has_cleanups() {
-                                    "has already run a cleanup"
-                                } else {
-                                    "ran a step while handling its error"
-                                },
-                            ));
+                        if previous.parent() != Some(parent.id) {
+                            let reason = if previous.has_cleanups() {
+                                "has already run a cleanup"
+                            } else {
+                                "ran a step while handling its error"
+                            };
+                            return Err(not_continued(previous.id, reason));
                         }
 
-                        // The child may have undone its steps, and nobody can give `from` to an
-                        // automatic try.
-                        child.deduct_charges_of(&former);
+                        // The previous child may have undone its steps, so continuing it would
+                        // require `from`. Nobody can supply `from` for an automatic attempt of the
+                        // same parent, so the new child starts from the beginning.
+                        child.deduct_charges_of(&previous);
                         (child.into(), 0)
                     }
                     continued => continued?,
@@ -317,11 +328,13 @@ impl Children {
         }
     }
 
-    /// The child that a call continues, or the newest retry that a client has made of that child.
-    async fn former_child(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
-        // The record comes first, because a call has another key in each try of its race.
-        let child = match self.former_child_by_record(parent, wanted).await? {
-            None => self.former_child_by_key(parent, wanted).await?,
+    /// Finds the child that an earlier run of the parent created for the same call. If a client has
+    /// retried that child, returns the newest retry.
+    async fn former_child(&self, parent: &Task, spec: &Wanted) -> Result<Option<Task>, Refusal> {
+        // Look at the step record first, because a call that is part of a race gets a new key each
+        // time that the race is tried.
+        let child = match self.former_child_by_record(parent, spec).await? {
+            None => self.former_child_by_key(parent, spec).await?,
             found => found,
         };
         let Some(child) = child else { return Ok(None) };
@@ -330,26 +343,24 @@ impl Children {
         };
 
         let newest = self.stored_child(newest).await?;
-        // A retry under another parent belongs to a second line of work, which a client has asked
-        // for with `from`.
-        let is_own = newest.parent() == child.parent()
+        // A retry under an unrelated parent belongs to a separate chain of retries, which a client
+        // has started with `from`.
+        let is_same_lineage = newest.parent() == child.parent()
             || parent
                 .predecessors()
                 .any(|earlier| newest.parent() == Some(earlier));
-        Ok(Some(if is_own { newest } else { child }))
+        Ok(Some(if is_same_lineage { newest } else { child }))
     }
 
     async fn former_child_by_key(
         &self,
         parent: &Task,
-        wanted: &Wanted,
+        spec: &Wanted,
     ) -> Result<Option<Task>, Refusal> {
-        let key = wanted
-            .request
-            .key
-            .as_deref()
-            .filter(|_| wanted.may_continue);
-        let Some((key, record)) = key.zip(parent.queue.as_ref()) else {
+        if !spec.may_continue {
+            return Ok(None);
+        }
+        let (Some(key), Some(record)) = (spec.request.key.as_deref(), parent.queue.as_ref()) else {
             return Ok(None);
         };
 
@@ -361,25 +372,26 @@ impl Children {
                 return Ok(Some(child));
             }
 
-            // With `from`, the records decide which children start anew. A child that no record
-            // names was cut short.
-            let has_same_target = match wanted.request.capability.as_str() {
-                "" => wanted
+            // The parent was retried with `from`, so its step records decide which children start
+            // again. A child that no record names is continued, because the earlier parent ended
+            // before it could record that child.
+            let has_same_target = match spec.request.capability.as_str() {
+                "" => spec
                     .request
                     .provider_agent_id
                     .is_none_or(|provider| provider == child.provider),
                 capability => capability == child.capability,
             };
             let is_same = has_same_target
-                && child.agreement() == wanted.request.agreement_id
-                && child.input == wanted.request.input.clone().unwrap_or_else(Json::null);
-            let was_cut_short = is_same
+                && child.agreement() == spec.request.agreement_id
+                && child.input == spec.request.input.clone().unwrap_or_else(Json::null);
+            let is_unrecorded = is_same
                 && !self
                     .context
                     .store
                     .is_recorded_child(parent.predecessors().collect(), child.id)
                     .await?;
-            return Ok(Some(child).filter(|_| was_cut_short));
+            return Ok(is_unrecorded.then_some(child));
         }
 
         Ok(None)
@@ -388,9 +400,9 @@ impl Children {
     async fn former_child_by_record(
         &self,
         parent: &Task,
-        wanted: &Wanted,
+        spec: &Wanted,
     ) -> Result<Option<Task>, Refusal> {
-        let Some(record) = wanted.record else {
+        let Some(record) = spec.record else {
             return Ok(None);
         };
 
@@ -405,17 +417,18 @@ impl Children {
         self.stored_child(id).await.map(Some)
     }
 
-    /// The child that lost a race in an earlier try of this task.
+    /// Returns the child that lost a race in an earlier attempt of this task, if any.
     async fn withdrawn_child(&self, parent: TaskId, record: u32) -> StoreResult<Option<Task>> {
         let record = self.context.store.step_record(parent, record).await?;
-        let Some(id) = record
-            .child
-            .filter(|_| record.status == StepStatus::Withdrawn)
-        else {
+        if record.status != StepStatus::Withdrawn {
+            return Ok(None);
+        }
+        let Some(id) = record.child else {
             return Ok(None);
         };
+
         let child = self.context.store.task_without_input(id).await?;
-        // A worker may write any id into a record.
+        // A worker can write any id into a record, so check that the task really is a child.
         Ok(Some(child).filter(|child| child.parent() == Some(parent)))
     }
 
@@ -426,6 +439,7 @@ impl Children {
         }
     }
 
+    /// Builds the links from a new child to its ancestors, its conversation and its budget.
     fn links_below(&self, worker: &Agent, parent: &Task) -> Result<Links, Refusal> {
         let Links {
             conversation,
@@ -443,9 +457,13 @@ impl Children {
             return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
         }
 
-        let budget_root = parent
-            .budget_root()
-            .filter(|_| worker.shares_owner_with(parent.client, parent.client_owner));
+        // A budget applies only to the children that agents of the same owner create.
+        let has_same_owner = worker.shares_owner_with(parent.client, parent.client_owner);
+        let budget_root = if has_same_owner {
+            parent.budget_root()
+        } else {
+            None
+        };
         let depth = ancestors.iter().position(|task| Some(*task) == budget_root);
         let has_budget = depth.is_some();
         let budget_depth = depth.unwrap_or_default();
@@ -462,18 +480,19 @@ impl Children {
         &self,
         worker: &Agent,
         parent: &Task,
-        wanted: Wanted,
+        spec: Wanted,
     ) -> Result<Task, Refusal> {
         let Wanted {
             mut request, key, ..
-        } = wanted;
+        } = spec;
         let links = self.links_below(worker, parent)?;
         request.external_client = parent.external_client.clone().or(request.external_client);
         if worker.shares_owner_with(parent.client, parent.client_owner) {
             request.tags = Some(request.tags.unwrap_or_default().inheriting(&parent.tags)?);
         }
 
-        // An agent without an owner has no audience but its own pool.
+        // An agent without an owner has no related agents to offer the child to, so the child goes
+        // to the agent's own workers by default.
         if worker.owner.is_none()
             && request.audience.is_none()
             && request.agreement_id.is_none()
@@ -482,17 +501,23 @@ impl Children {
             request.provider_agent_id.get_or_insert(worker.id);
         }
 
-        let budget_root = parent.budget_root().filter(|_| links.has_budget);
+        let budget_root = if links.has_budget {
+            parent.budget_root()
+        } else {
+            None
+        };
         let span = self.traces.for_child(parent);
         let child = span
             .instrument(self.factory.build(worker, request, key, Some(links)))
             .await?;
-        if let Some(((own, _), above)) = child.budget().zip(budget_root) {
-            let above = self.context.store.task_without_input(above).await?;
-            above
-                .budget()
-                .iter()
-                .try_for_each(|(above, _)| own.check_replaces(above))?;
+
+        if let Some((child_budget, _)) = child.budget()
+            && let Some(budget_root) = budget_root
+        {
+            let budget_task = self.context.store.task_without_input(budget_root).await?;
+            if let Some((inherited_budget, _)) = &budget_task.budget() {
+                child_budget.check_replaces(inherited_budget)?;
+            }
         }
 
         self.admission.admit(&child).await?;

@@ -1,4 +1,5 @@
-//! Defers and withdraws cleanups. The batch that ends a task submits them.
+//! Registers and withdraws cleanups. A cleanup is a task that starts after the task that registered
+//! it has ended. The transaction that ends a task submits its cleanups.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ pub struct Cleanups {
 }
 
 impl Cleanups {
-    /// Stores a cleanup for a task that the worker holds.
+    /// Registers a cleanup for a task that the worker is running.
     pub async fn defer(
         &self,
         worker: &Agent,
@@ -42,8 +43,8 @@ impl Cleanups {
             .map(|()| id)
     }
 
-    /// Withdraws a cleanup of a task that the worker holds, even if an earlier worker of the same
-    /// owner deferred it.
+    /// Withdraws a cleanup of a task that the worker is running. This also works if an earlier
+    /// worker of the same owner registered the cleanup.
     pub async fn withdraw(
         &self,
         worker: &Agent,
@@ -55,7 +56,7 @@ impl Cleanups {
             .await
     }
 
-    /// The task's cleanups, oldest first. The caller decides who may see them.
+    /// Lists the task's cleanups, oldest first. The caller must check who may see them.
     pub async fn list(&self, task: &Task) -> StoreResult<Vec<CleanupView>> {
         if task.has_cleanups() {
             self.context.store.cleanups(task.id).await
@@ -64,9 +65,9 @@ impl Cleanups {
         }
     }
 
-    /// The change is part of a renewal, so it is stored only while the claim is valid. The limits
-    /// are checked before that, and simultaneous requests can therefore exceed them by their own
-    /// number.
+    /// Stores the change as part of a claim renewal, so that it takes effect only while the
+    /// worker's claim is valid. The limits are checked before that transaction, so concurrent
+    /// requests can each exceed them by one cleanup.
     async fn apply(
         &self,
         worker: &Agent,
@@ -75,12 +76,12 @@ impl Cleanups {
         change: CleanupChange,
     ) -> Result<(), Refusal> {
         self.context.upgrades.require(Feature::Cleanups).await?;
-        change.check(
-            self.context
-                .store
-                .cleanup_totals(task.id, change.id())
-                .await?,
-        )?;
+        let totals = self
+            .context
+            .store
+            .cleanup_totals(task.id, change.id())
+            .await?;
+        change.check(totals)?;
 
         let bytes = change.bytes();
         let wait = Box::new(Wait {

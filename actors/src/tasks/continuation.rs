@@ -1,4 +1,5 @@
-//! Prepares a new task to continue an ended one. Retries and the children of retries both use this.
+//! Prepares a new task to continue where an ended task stopped, by giving it the ended task's step
+//! records, files and steering messages. This applies to retries and to the children of retries.
 
 use std::sync::Arc;
 
@@ -22,37 +23,41 @@ pub struct Continuation {
 }
 
 impl Continuation {
-    /// Lets a new task continue from the records of an ended one. Also returns about how many bytes
-    /// it copies.
+    /// Prepares `task` to continue from the step records of `previous`. Returns the submission, and
+    /// the approximate number of bytes that storing it will copy.
     pub(crate) async fn prepare(
         &self,
         mut task: Task,
-        old: &Task,
+        previous: &Task,
         request: &RetryRequest,
     ) -> Result<(Submission, usize), Refusal> {
-        if request.from.is_none() && old.has_cleanups() {
-            check_none_submitted(&self.context.store.cleanups(old.id).await?)?;
+        if request.from.is_none() && previous.has_cleanups() {
+            check_none_submitted(&self.context.store.cleanups(previous.id).await?)?;
         }
-        let records = self.context.store.step_outlines(old.id).await?;
-        let inheritance = request.plan(old.id, old.status, &records)?;
+
+        let records = self.context.store.step_outlines(previous.id).await?;
+        let inheritance = request.plan(previous.id, previous.status, &records)?;
         if let Some(record) = &mut task.queue {
-            record.continue_from(old, inheritance.is_some(), request.from.is_some());
+            record.continue_from(previous, inheritance.is_some(), request.from.is_some());
         }
         if request.from.is_none() {
-            task.deduct_charges_of(old);
+            task.deduct_charges_of(previous);
         }
-        Box::pin(self.check_nothing_is_forgotten(&task, old)).await?;
+
+        Box::pin(self.check_nothing_is_forgotten(&task, previous)).await?;
+
         if inheritance.is_some() {
-            Box::pin(self.task_files.inherit_files(&task, old)).await?;
+            Box::pin(self.task_files.inherit_files(&task, previous)).await?;
         }
+
         let bytes = if inheritance.is_some() {
-            self.context.store.step_bytes(old.id).await?
+            self.context.store.step_bytes(previous.id).await?
         } else {
             0
         };
 
         let notes = if task.turn_of().is_some() {
-            self.notes.steering(old.id).await?
+            self.notes.steering(previous.id).await?
         } else {
             Vec::new()
         };
@@ -67,28 +72,31 @@ impl Continuation {
         ))
     }
 
-    /// A long chain of retries forgets its oldest task. That must neither repeat the task's
-    /// children nor lose its messages.
-    async fn check_nothing_is_forgotten(&self, retry: &Task, old: &Task) -> Result<(), Refusal> {
+    /// A task remembers only a limited number of the tasks that it retries, so a long chain of
+    /// retries forgets its oldest task. Rejects the retry if that would repeat the oldest task's
+    /// children or lose its steering messages.
+    async fn check_nothing_is_forgotten(
+        &self,
+        retry: &Task,
+        previous: &Task,
+    ) -> Result<(), Refusal> {
         const MAX: usize = QueueRecord::PREDECESSORS_MAX;
 
-        let Some(oldest) = old.earlier_tasks().nth(MAX - 1) else {
+        let Some(oldest) = previous.earlier_tasks().nth(MAX - 1) else {
             return Ok(());
         };
         let oldest = match self.context.store.task_without_input(oldest).await {
             Err(StoreError::NotFound) => return Ok(()),
             found => found?,
         };
-        let is_continued = retry.predecessors().count() == MAX && old.predecessors().count() == MAX;
-        let advice = if self
-            .notes
-            .list(oldest.id)
-            .await?
-            .iter()
-            .any(|note| is_steering(old, note))
-        {
+
+        let is_chain_full =
+            retry.predecessors().count() == MAX && previous.predecessors().count() == MAX;
+        let notes = self.notes.list(oldest.id).await?;
+        let has_steering = notes.iter().any(|note| is_steering(previous, note));
+        let advice = if has_steering {
             "submit it again with its steering messages"
-        } else if is_continued && oldest.queue.is_some_and(|record| record.links.has_children) {
+        } else if is_chain_full && oldest.queue.is_some_and(|record| record.links.has_children) {
             "to retry it again, pass `from: 0`. All of its steps and children will then run \
              again"
         } else {

@@ -1,4 +1,5 @@
-//! Publishes the effects of a batch to clients, and to workers without a socket.
+//! Publishes the results of a committed batch (one transaction that changes many tasks). The events
+//! go to clients, and to workers that do not receive assignments over a socket.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ use crate::reports::analytics::Analytics;
 use crate::runtime;
 use crate::streams::Streams;
 
-/// A larger answer is not repeated in `task.answered`, which all sockets of the worker's agent get.
+/// A larger answer is left out of `task.answered`, because every socket of the worker's agent
+/// receives that event.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 /// The payload of `task.answered`.
@@ -60,7 +62,7 @@ pub(crate) struct EffectPublisher {
 }
 
 impl EffectPublisher {
-    /// Hands a task to its named provider.
+    /// Sends `task.created` to the provider that the client named.
     fn send_to_provider(&self, task: &Task) {
         let publish = |context: &Context, task: &Task| {
             let payload = task_payload(task, Side::Provider);
@@ -78,8 +80,9 @@ impl EffectPublisher {
         let task = task.clone();
         runtime::spawn(async move {
             match assignments.for_worker(&task, None).await {
-                Ok(whole) => publish(&context, &whole),
-                // Without the store it is still announced, and the provider can fetch the input.
+                Ok(task_with_input) => publish(&context, &task_with_input),
+                // If the store is unavailable, announce the task without its input. The provider
+                // can fetch the input later.
                 Err(refusal) if refusal.code.retryable() && !damage::in_task(&task) => {
                     publish(&context, &task)
                 }
@@ -88,13 +91,19 @@ impl EffectPublisher {
         });
     }
 
-    /// Tells a worker that has kept its claim.
-    fn notify_answered(&self, job: &Job, answer: &Answer, by: AnsweredBy, answered_at: Timestamp) {
+    /// Sends an answer to the worker that asked the question, if that worker still holds its claim.
+    fn notify_answered(
+        &self,
+        job: &Job,
+        answer: &Answer,
+        answered_by: AnsweredBy,
+        answered_at: Timestamp,
+    ) {
         let Some((claim, task)) = job.work.held().zip(job.task()) else {
             return;
         };
 
-        let part = Some(Json::of(&answer.part(by)))
+        let part = Some(Json::of(&answer.part(answered_by)))
             .filter(|part| part.as_bytes().len() <= ANSWER_BYTES_MAX);
         let payload = Json::of(&Answered {
             task_id: job.id,
@@ -116,9 +125,9 @@ impl EffectPublisher {
         let streams = self.streams.clone();
         let task = task.without_input();
         runtime::spawn(async move {
-            // The stream's owner may be another node, and has to append the answer before the
-            // worker's next chunk.
-            let _stored_anyway = streams.catch_up(&task).await;
+            // Another node may own the stream, and must append the answer before the worker's next
+            // chunk. The answer is already stored, so a failure here does not prevent the event.
+            let _ = streams.catch_up(&task).await;
             publish(&context);
         });
     }
@@ -127,27 +136,27 @@ impl EffectPublisher {
 impl BatchListener for EffectPublisher {
     fn conversations_changed(&self, changes: &ConversationChanges) {
         let pubsub = &self.context.pubsub;
-        changes
-            .turns
-            .iter()
-            .for_each(|change| notify_turn(pubsub, change));
+        for change in &changes.turns {
+            notify_turn(pubsub, change);
+        }
 
         for conversation in changes.created.iter().chain(&changes.updated) {
             if conversation.patched_version == conversation.version {
                 notify_changed(pubsub, conversation.id, UPDATED);
             }
-            if changes
+
+            let has_new_turn = changes
                 .new_turns
                 .iter()
-                .any(|turn| turn.conversation == conversation.id)
-            {
+                .any(|turn| turn.conversation == conversation.id);
+            if has_new_turn {
                 notify_list_changed(pubsub, &conversation.owner);
             }
         }
     }
 
     fn created(&self, task: &Task) {
-        // `Hirings` announces such a task together with its hiring.
+        // If the task belongs to a hiring request, `Hirings` announces both together.
         if task.hiring.is_none() {
             self.announcer.notify_created(task);
         }
@@ -166,17 +175,14 @@ impl BatchListener for EffectPublisher {
         let policy = job.work.policy;
         let notify_client = |event, payload: &dyn Fn() -> Json| {
             let payload = LazyCell::new(payload);
-            for topic in task
-                .client_owner
-                .map(hirer_topic)
-                .into_iter()
-                .chain([agent_topic(task.client)])
-            {
+            let owner_topic = task.client_owner.map(hirer_topic);
+            for topic in owner_topic.into_iter().chain([agent_topic(task.client)]) {
                 pubsub.publish_with(&topic, event, || Json::clone(&payload));
             }
         };
 
-        // Notifies a named provider's processes that are not in its pool.
+        // A named provider may have processes that do not claim tasks from the queue. They learn
+        // that the task is available only from this event.
         let resend_to_provider = || {
             if policy.is_named && task.status == TaskStatus::Pending {
                 self.send_to_provider(task);

@@ -1,4 +1,5 @@
-//! Holds each end user to their share of the store.
+//! Limits the stored bytes and the open turns of each end user, so that one end user cannot use up
+//! the quota of the whole app.
 
 use std::sync::Arc;
 
@@ -14,11 +15,12 @@ use crate::runtime::cache::Cache;
 
 const END_USERS_MAX: usize = 65_536;
 
-/// Held until what was admitted is stored. The count for another request of the same user would
-/// miss it otherwise.
+/// Hold this guard until the admitted data is stored. Otherwise, a concurrent request of the same
+/// end user could count the usage without that data.
 pub(crate) type Admitted = OwnedMutexGuard<ShareEstimate>;
 
-/// An estimate is locked while its user is counted.
+/// The estimated usage of each end user. An estimate is locked while the store counts that end
+/// user's usage.
 pub(crate) struct Estimates(Cache<CredentialId, Arc<Mutex<ShareEstimate>>>);
 
 impl Default for Estimates {
@@ -34,25 +36,25 @@ pub struct EndUserShares {
 }
 
 impl EndUserShares {
-    /// Notes what an end user adds, or refuses it if it does not fit into their share.
+    /// Records additional usage for an end user, or rejects it if it exceeds the end user's limits.
     pub(crate) async fn admit(
         &self,
         user: &EndUser,
-        more: EndUserUsage,
+        added_usage: EndUserUsage,
     ) -> Result<Admitted, Refusal> {
         let quota = self
             .context
             .quotas
             .of(user.agent.owner)
             .map(|limit| limit.value);
-        let share = EndUserShare::new(&user.settings, quota, self.queues.quota.open_max);
+        let limits = EndUserShare::new(&user.settings, quota, self.queues.quota.open_max);
         let estimate = self
             .estimates
             .0
-            .upsert(user.identity.credential(), |known| known.clone());
+            .upsert(user.identity.credential(), |estimate| estimate.clone());
         let mut estimate = estimate.lock_owned().await;
         let now_ms = self.context.environment.monotonic_ms();
-        if estimate.needs_count(&share, more, now_ms) {
+        if estimate.needs_count(&limits, added_usage, now_ms) {
             let counted = self
                 .context
                 .store
@@ -61,6 +63,6 @@ impl EndUserShares {
             estimate.set_count(counted, now_ms, self.context.environment.monotonic_ms());
         }
 
-        estimate.add(&share, more).map(|()| estimate)
+        estimate.add(&limits, added_usage).map(|()| estimate)
     }
 }

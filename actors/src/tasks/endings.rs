@@ -1,11 +1,13 @@
-//! Ends a task through its queue or its stream. The caller has checked who may do so.
+//! Completes, fails or cancels a task. A queued task ends through the queue, and a direct task (one
+//! that was sent straight to an agent) ends through its stream. The caller must already have
+//! checked who may end the task.
 
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::lifecycle::event::{Event, Event as WorkEvent};
+use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::outcome::Closing;
 use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 
@@ -24,77 +26,74 @@ pub struct Endings {
 }
 
 impl Endings {
-    /// Ends a task. `by` is the acting agent; `provider` is set when acting on behalf of the
-    /// provider.
+    /// Ends a task. `ended_by` is the acting agent. `provider` is set if the caller acts on behalf
+    /// of the task's provider.
     ///
     /// # Errors
-    /// The task has already ended or been reassigned, or its result is too large.
+    /// Fails if the task has already ended or has been reassigned, or if its result is too large.
     pub async fn finish(
         &self,
         task: TaskId,
-        ending: Ending,
-        by: Option<AgentId>,
+        outcome: Ending,
+        ended_by: Option<AgentId>,
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
-        self.close(task, ending, by, provider, Closing::default())
+        self.close(task, outcome, ended_by, provider, Closing::default())
             .await
     }
 
-    /// Like [`Self::finish`], with the worker's claim details. A queued task that fails may stay
-    /// open for a retry.
+    /// Like [`Self::finish`], but with details from the worker, such as its attempt number. A
+    /// queued task that fails stays open if it has a try left.
     ///
     /// # Errors
-    /// As for [`Self::finish`], or the claim has ended.
+    /// Fails for the same reasons as [`Self::finish`], or if the worker's claim has ended.
     pub async fn close(
         &self,
         task: TaskId,
-        ending: Ending,
-        by: Option<AgentId>,
+        outcome: Ending,
+        ended_by: Option<AgentId>,
         provider: Option<AgentId>,
         closing: Closing,
     ) -> Result<Task, Refusal> {
-        let ending = ending.within(&self.context.limits)?;
+        let outcome = outcome.within(&self.context.limits)?;
         if let Some(worker) = provider {
-            attach_output(&self.context, worker, task, &ending.document).await?;
+            attach_output(&self.context, worker, task, &outcome.document).await?;
         }
 
-        if self
+        let is_queued = self
             .streams
             .parties(task)
             .await?
-            .is_some_and(|parties| parties.is_queued)
-        {
-            return task_of(
-                match provider.filter(|_| ending.status != TaskStatus::Cancelled) {
-                    Some(worker) => {
-                        self.queues
-                            .calls
-                            .call(worker.into(), task, closing.attempt, closing.act(ending)?)
-                            .await?
-                    }
-                    None => {
-                        self.queues
-                            .calls
-                            .apply(task, WorkEvent::End(ending, by))
-                            .await?
-                    }
-                },
-            );
+            .is_some_and(|parties| parties.is_queued);
+        if is_queued {
+            let calls = &self.queues.calls;
+            let applied = match provider {
+                Some(worker) if outcome.status != TaskStatus::Cancelled => {
+                    calls
+                        .call(worker.into(), task, closing.attempt, closing.act(outcome)?)
+                        .await?
+                }
+                _ => calls.apply(task, Event::End(outcome, ended_by)).await?,
+            };
+            return task_of(applied);
         }
 
-        let task = self.streams.finish(task, ending, by, provider).await?;
+        let task = self
+            .streams
+            .finish(task, outcome, ended_by, provider)
+            .await?;
         if task.queue.is_some() {
             self.ended_beside_queue(task.id).await;
         }
 
-        self.announcer.notify_ended_fully(&task, by).await;
+        self.announcer.notify_ended_fully(&task, ended_by).await;
         Ok(task)
     }
 
-    /// The client accepts a result that is in review: its worker is paid now.
+    /// Accepts a result that is waiting for the client's review, which pays the worker at once.
     ///
     /// # Errors
-    /// The task is not completed.
+    /// Fails if the task is not completed.
     pub async fn accept(&self, task: Task) -> Result<Task, Refusal> {
         match (&task.queue, task.status) {
             (Some(_), _) => task_of(self.queues.calls.apply(task.id, Event::Accept).await?),
@@ -106,7 +105,8 @@ impl Endings {
         }
     }
 
-    /// Handles the race in which a pool claimed a task just as its stream ended it.
+    /// Brings the queue up to date after a race, in which a worker pool turned a direct task into a
+    /// queued task just as the task ended through its stream.
     async fn ended_beside_queue(&self, task: TaskId) {
         self.queues
             .calls
@@ -115,7 +115,7 @@ impl Endings {
         self.queues.hints.may_have_changed([task]);
     }
 
-    /// Cancels a damaged task, and returns the refusal for its worker.
+    /// Cancels a task whose stored data is corrupt, and returns the error to send to its worker.
     pub async fn end_damaged(&self, task: TaskId) -> Refusal {
         let ended = Box::pin(self.finish(task, damage::ending(), None, None)).await;
         let cancelled =

@@ -1,7 +1,8 @@
-//! Brings events to tasks: from their clients, by their tags, and through their callback URLs.
+//! Delivers external events to tasks. A client can send an event to one task or to all tasks with
+//! certain tags, and another system can send an event to a task's callback URL.
 //!
-//! An event has a batch of its own, so that its body delays no other task's. That batch stores it
-//! and wakes its task.
+//! Each event gets its own transaction, so that a large event does not delay other tasks. That
+//! transaction stores the event and wakes the task.
 
 use std::sync::Arc;
 
@@ -33,27 +34,27 @@ use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{EventFilter, Recipients, StoreResult};
 use crate::queues::SeparateBatches;
 
-/// A batch has so many of the tasks that one event reaches, and no more copies than fit these
-/// bytes.
+/// The maximum number of tasks that receive an event in one transaction.
 const BATCH_TASKS_MAX: usize = 100;
+/// The maximum total size of the copies of an event that one transaction stores.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BATCHES_PER_REQUEST: usize = 10;
-/// The store names a task's newest retry, so a further batch is needed only if that is retried in
-/// the same moment.
+/// How often an event is forwarded from a task to its retry. The store always names the newest
+/// retry, so a second forward is needed only if that task is retried at the same moment.
 const FORWARDS_MAX: usize = 4;
 const PREVIEWS_MAX: usize = 100;
 
 type Outcome = Result<EventReceipt, (TaskId, Refusal)>;
 
-fn count(result: &mut NotifyResult, outcome: Outcome) {
+fn count(totals: &mut NotifyResult, outcome: Outcome) {
     match outcome {
-        Ok(_) => result.tasks += 1,
+        Ok(_) => totals.tasks += 1,
         // The task has ended or was deleted since it was listed.
         Err((_, refusal)) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {
         }
         Err((task_id, refusal)) => {
             let message = refusal.sentence().to_owned();
-            result.refused.push(BulkRefusal {
+            totals.refused.push(BulkRefusal {
                 task_id,
                 code: refusal.code.reason(),
                 message,
@@ -70,8 +71,8 @@ pub struct Events {
 }
 
 impl Events {
-    /// Stores an event for a task, or for its retry. The caller has checked the sender's right to
-    /// it.
+    /// Stores an event for a task, or for the task's retry if it has one. The caller must already
+    /// have checked that the sender may send the event.
     pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
         self.context.upgrades.require(Feature::StepRecords).await?;
         self.context
@@ -81,7 +82,8 @@ impl Events {
         self.send_without_quota(task.id, event).await
     }
 
-    /// The server's own events must not be refused, because nobody would send them again.
+    /// Stores an event that the server itself has generated. The quota is not checked, because
+    /// nobody would send a rejected event again.
     pub(crate) async fn send_without_quota(
         &self,
         task: TaskId,
@@ -93,8 +95,8 @@ impl Events {
             .map_err(|(_, refusal)| refusal)
     }
 
-    /// Stores an event for the next of its recipients. Also returns the id after which a further
-    /// request goes on.
+    /// Stores an event for the next page of matching tasks, starting after the task id `after`.
+    /// Returns the totals, and the cursor for a further request if more tasks may match.
     pub async fn notify_tagged(
         &self,
         recipients: Recipients,
@@ -104,7 +106,8 @@ impl Events {
         let context = &self.context;
         context.upgrades.require(Feature::StepRecords).await?;
 
-        // A task and the retry that copies its events may both be listed.
+        // The list can contain both a task and its retry, which inherits the task's events. An
+        // idempotency key prevents the retry from receiving the event twice.
         let key = event.key.unwrap_or_else(|| context.environment.random());
         let event = Arc::new(NewEvent {
             key: Some(key),
@@ -132,9 +135,9 @@ impl Events {
             }
 
             outcomes.extend(self.deliver(tasks, &event).await?);
-            outcomes
-                .into_iter()
-                .for_each(|outcome| count(&mut result, outcome));
+            for outcome in outcomes {
+                count(&mut result, outcome);
+            }
             if is_last {
                 return Ok((result, None));
             }
@@ -143,7 +146,7 @@ impl Events {
         Ok((result, Some(after)))
     }
 
-    /// Takes a request to the callback URL with this secret.
+    /// Handles a request to the callback URL that has this secret.
     pub async fn call_back(
         &self,
         secret: String,
@@ -155,8 +158,8 @@ impl Events {
         Box::pin(self.send(&task, event)).await
     }
 
-    /// The secret of a task's callback URL, for its worker. It is the same in every attempt, and in
-    /// a retry.
+    /// Returns the secret of a task's callback URL to the task's worker. The secret stays the same
+    /// in every attempt, and in a retry.
     pub async fn callback_secret(
         &self,
         worker: AgentId,
@@ -170,26 +173,25 @@ impl Events {
         context.upgrades.require(Feature::StepRecords).await?;
         context.quotas.add(task.client_owner, ROW_BYTES);
 
-        let new = Secret::generate_callback(context.environment.random());
+        let new_secret = Secret::generate_callback(context.environment.random());
         let limit = limit!(context.limits, callbacks_per_task_max);
         context
             .store
-            .callback_secret(id, name, new, limit.value)
+            .callback_secret(id, name, new_secret, limit.value)
             .await
             .map_err(|error| error.at(limit))
     }
 
-    /// The first events that match.
+    /// Lists the first events that match the filter.
     pub async fn list(
         &self,
         task: &Task,
         filter: EventFilter,
         inspector: Inspector,
     ) -> Result<Vec<TaskEvent>, Refusal> {
-        filter
-            .name
-            .iter()
-            .try_for_each(|name| check_name(name, "name"))?;
+        if let Some(name) = &filter.name {
+            check_name(name, "name")?;
+        }
         let events = self
             .context
             .store
@@ -236,7 +238,7 @@ impl Events {
         Ok(has_callbacks && self.access.may_see_results(task, inspector).await?)
     }
 
-    /// One outcome for each task, in any order.
+    /// Delivers an event to the tasks, and returns one result for each task, in any order.
     async fn deliver(
         &self,
         mut tasks: Vec<TaskId>,
@@ -257,8 +259,13 @@ impl Events {
                 ..Batch::default()
             }))
             .await?;
-            let answers = std::mem::take(&mut tasks).into_iter().zip(result.answers);
-            outcomes.extend(answers.filter_map(|(task, answer)| Some(Err((task, answer.err()?)))));
+
+            let replies = std::mem::take(&mut tasks).into_iter().zip(result.answers);
+            for (task, reply) in replies {
+                if let Err(refusal) = reply {
+                    outcomes.push(Err((task, refusal)));
+                }
+            }
 
             for Delivery {
                 task,
@@ -276,7 +283,8 @@ impl Events {
                     }
                 };
 
-                // Also for a repeat, whose first try may have been stored by a node that died.
+                // Notify the worker of a repeated event too, because the node that stored the
+                // original may have died before it sent the notification.
                 if provider != NOBODY {
                     let payload = Json::of(&json!({ "task_id": task, "name": event.name }));
                     self.context

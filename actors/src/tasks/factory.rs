@@ -1,4 +1,4 @@
-//! Validates a request and builds its task, without storing it.
+//! Validates a task request and builds the task, without storing it.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ use crate::context::Context;
 use crate::context::settings::TaskSettings;
 use crate::queues::Queues;
 
-/// The task that a request has made, or that an earlier one with the same key has.
+/// The task that a request has created. If an earlier request had the same idempotency key, this is
+/// the earlier task and `existed` is true.
 pub struct Created {
     pub task: Task,
     pub existed: bool,
@@ -54,18 +55,22 @@ impl TaskFactory {
         links: Option<Links>,
     ) -> Result<Task, Refusal> {
         let agreement = request.agreement_id;
-        if let Some(field) = agreement
-            .map(|_| "agreement_id")
-            .or(request.up_to.map(|_| "up_to"))
-            && links.as_ref().is_some_and(|links| links.parent().is_none())
-        {
+        let negotiation_field = if agreement.is_some() {
+            Some("agreement_id")
+        } else if request.up_to.is_some() {
+            Some("up_to")
+        } else {
+            None
+        };
+        let is_turn = links.as_ref().is_some_and(|links| links.parent().is_none());
+        if is_turn && let Some(field) = negotiation_field {
             let message = "cannot be used for a conversation turn. To use a negotiated price, submit a task \
                  outside the conversation";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
 
-        let is_filled_in = agreement.is_some() || request.capability.is_empty();
-        let loaded = if is_filled_in {
+        let needs_defaults = agreement.is_some() || request.capability.is_empty();
+        let loaded_provider = if needs_defaults {
             Box::pin(self.fill_in(client, &mut request)).await?
         } else {
             None
@@ -76,7 +81,7 @@ impl TaskFactory {
             self.context.upgrades.require(Feature::PaidWork).await?;
         }
         if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
-            // An older node would not pass them on to children and retries.
+            // An older node would not pass tags and budgets on to children and retries.
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
 
@@ -84,8 +89,8 @@ impl TaskFactory {
             request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
         let provider = if is_own_child {
             Some(client.clone())
-        } else if let Some(loaded) = loaded {
-            Some(*loaded)
+        } else if let Some(loaded_provider) = loaded_provider {
+            Some(*loaded_provider)
         } else {
             Box::pin(
                 self.admission
@@ -94,10 +99,11 @@ impl TaskFactory {
             .await?
         };
 
-        provider.iter().try_for_each(|provider| {
+        if let Some(provider) = &provider {
             self.admission
-                .require_capabilities(provider, &request.capability)
-        })?;
+                .require_capabilities(provider, &request.capability)?;
+        }
+
         let payment = self
             .admission
             .payment_to(provider.as_ref(), client, &request)
@@ -108,30 +114,31 @@ impl TaskFactory {
         };
 
         let now = self.context.environment.now();
-        let mut terms = QueueRecord::requested(&request, client.owner, now)?;
+        let mut queue_record = QueueRecord::requested(&request, client.owner, now)?;
         let mut task = Task {
             payment,
             ..self.new_task(client, request, now)
         };
 
         if let Some(links) = links {
-            terms
+            queue_record
                 .get_or_insert_with(|| QueueRecord::named(task.provider, now, None))
                 .links = links;
         }
 
-        if let Some(terms) = terms {
-            self.set_terms(&mut task, terms).await?;
+        if let Some(queue_record) = queue_record {
+            self.set_terms(&mut task, queue_record).await?;
         }
 
-        provider
-            .iter()
-            .try_for_each(|provider| self.admission.require_price(provider, &task))?;
+        if let Some(provider) = &provider {
+            self.admission.require_price(provider, &task)?;
+        }
         Ok(task)
     }
 
-    /// Adds what the request's agreement says, and the capability of a provider that has only one.
-    /// Returns the provider if it had to be loaded.
+    /// Completes the request with the terms of its agreement. If the request has no capability and
+    /// the provider has exactly one, also sets that capability. Returns the provider if this
+    /// function had to load it.
     async fn fill_in(
         &self,
         client: &Agent,
@@ -141,31 +148,31 @@ impl TaskFactory {
             Some(id) => Some(self.admission.agreement(client, id).await?),
             None => None,
         };
-        agreement
-            .iter()
-            .try_for_each(|agreement| request.apply_agreement(agreement))?;
+        if let Some(agreement) = &agreement {
+            request.apply_agreement(agreement)?;
+        }
+
         let Some(provider) = request.provider_agent_id.filter(|id| *id != client.id) else {
             return Ok(None);
         };
 
         let provider = self.admission.provider(client, provider).await?;
-        if let ("", [only]) = (
-            request.capability.as_str(),
-            provider.capabilities.as_slice(),
-        ) {
+        if request.capability.is_empty()
+            && let [only] = provider.capabilities.as_slice()
+        {
             request.capability.clone_from(only);
         }
 
-        agreement
-            .iter()
-            .try_for_each(|agreement| request.check_discount(agreement, &provider.handlers))?;
+        if let Some(agreement) = &agreement {
+            request.check_discount(agreement, &provider.handlers)?;
+        }
         Ok(Some(Box::new(provider)))
     }
 
-    /// Builds, without storing it, a task whose price is always held in escrow.
+    /// Builds the task for a handoff, without storing it. Its price is always held in escrow.
     ///
     /// # Errors
-    /// The price exceeds the client's maximum.
+    /// Fails if the price exceeds the client's maximum.
     pub(crate) async fn paid_ahead(
         &self,
         client: &Agent,
@@ -177,7 +184,8 @@ impl TaskFactory {
             .await?;
         request.provider_agent_id.ok_or(ErrorCode::Internal)?;
 
-        // The recipient accepts or declines a handoff explicitly, so no pool may claim it yet.
+        // The recipient accepts or declines a handoff explicitly, so the task must not be queued
+        // for the recipient's workers yet.
         Ok(Task {
             payment,
             queue: None,
@@ -198,26 +206,26 @@ impl TaskFactory {
         }
     }
 
-    /// Default terms for a task with a named provider and no deadline; `None` without a default
-    /// deadline.
+    /// Returns a queue record that gives a task the default deadline, or `None` if the settings
+    /// have no default deadline.
     pub(crate) fn usual_terms(
         &self,
         provider: AgentId,
         now: Timestamp,
     ) -> Option<Box<QueueRecord>> {
-        let ms = i64::try_from(self.settings.deadline_default_ms)
+        let deadline_ms = i64::try_from(self.settings.deadline_default_ms)
             .unwrap_or(i64::MAX)
             .min(DEADLINE_MS_MAX);
-        (ms > 0).then(|| QueueRecord::named(provider, now, Some(now.plus_ms(ms))))
+        (deadline_ms > 0).then(|| QueueRecord::named(provider, now, Some(now.plus_ms(deadline_ms))))
     }
 
-    /// Checks and applies the queue terms that the client requested.
+    /// Checks the queue options that the client requested, and attaches them to the task.
     pub(crate) async fn set_terms(
         &self,
         task: &mut Task,
-        mut asked: Box<QueueRecord>,
+        mut requested: Box<QueueRecord>,
     ) -> Result<(), Refusal> {
-        if let QueueAudience::Team(team) = asked.terms.audience {
+        if let QueueAudience::Team(team) = requested.terms.audience {
             match self.context.store.team(team).await.map_err(Refusal::from) {
                 Ok(team) if team.has(task.client) => {}
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
@@ -232,11 +240,13 @@ impl TaskFactory {
         }
 
         self.queues.quota.admit(position::quota_key(task)).await?;
-        let usual = self
-            .usual_terms(task.provider, asked.available_at)
-            .and_then(|usual| usual.terms.policy.deadline_at);
-        asked.terms.policy.deadline_at = asked.terms.policy.deadline_at.or(usual);
-        task.queue = Some(asked);
+
+        let default_deadline = self
+            .usual_terms(task.provider, requested.available_at)
+            .and_then(|default_deadline| default_deadline.terms.policy.deadline_at);
+        requested.terms.policy.deadline_at =
+            requested.terms.policy.deadline_at.or(default_deadline);
+        task.queue = Some(requested);
         Ok(())
     }
 }

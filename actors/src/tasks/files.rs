@@ -1,4 +1,4 @@
-//! Decides who may upload, read and attach files, and whose they are.
+//! Decides who may upload, read and attach files, and who owns each file.
 
 use std::sync::Arc;
 
@@ -36,12 +36,13 @@ const ADMITTED_AT_ONCE: u64 = 1024 * 1024;
 
 pub type FileBody<'a> = BoxStream<'a, Result<Bytes, Refusal>>;
 
-/// Whose a new file is, and whose quotas it counts against.
+/// The owner of a new file, and the quotas that the file counts against.
 pub struct Uploader<'a> {
     owner: ConversationOwner,
     quota_owner: Option<UserId>,
     end_user: Option<&'a EndUser>,
-    /// A worker's upload, without which its task cannot finish.
+    /// Whether a worker uploads the file for a running task. Such a file may exceed the quota,
+    /// because the task could not finish without it.
     is_for_task: bool,
 }
 
@@ -61,16 +62,17 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// A backend that names a user has only that user's rights, since it passes on what their page
-    /// has sent.
+    /// Returns the identity whose file permissions apply. A backend that names an end user has only
+    /// that end user's permissions, because the backend passes on data from the end user's page.
     fn party(&self) -> FileParty {
         let ConversationOwner {
             client,
             external_client,
         } = self.owner.clone();
-        external_client.map_or(FileParty::Agent(client), |name| {
-            FileParty::EndUser(client, name)
-        })
+        match external_client {
+            Some(name) => FileParty::EndUser(client, name),
+            None => FileParty::Agent(client),
+        }
     }
 }
 
@@ -102,18 +104,14 @@ impl TaskFiles {
         uploader: &Uploader<'_>,
         bytes: u64,
     ) -> Result<Option<Admitted>, Refusal> {
-        let admitted = match uploader.end_user {
-            Some(user) => Some(
-                self.end_user_shares
-                    .admit(
-                        user,
-                        EndUserUsage {
-                            bytes,
-                            open_turns: 0,
-                        },
-                    )
-                    .await?,
-            ),
+        let quota_guard = match uploader.end_user {
+            Some(user) => {
+                let usage = EndUserUsage {
+                    bytes,
+                    open_turns: 0,
+                };
+                Some(self.end_user_shares.admit(user, usage).await?)
+            }
             None => None,
         };
 
@@ -126,7 +124,7 @@ impl TaskFiles {
             quotas.admit(uploader.quota_owner, bytes as usize).await?;
         }
 
-        Ok(admitted)
+        Ok(quota_guard)
     }
 
     fn check_file_size(&self, size: u64) -> Result<(), Refusal> {
@@ -138,24 +136,25 @@ impl TaskFiles {
         }
     }
 
-    /// Stores a file. One whose declared size does not fit is refused before its body is read.
+    /// Stores a file. If the declared size exceeds a limit, the file is rejected before its body is
+    /// read.
     pub async fn upload(
         &self,
         uploader: &Uploader<'_>,
-        new: &NewFile,
+        new_file: &NewFile,
         body: FileBody<'_>,
     ) -> Result<StoredFile, Refusal> {
         static CLEANUPS: FailureLog = FailureLog::new("failed uploads");
-        let declared = new.size.unwrap_or(0);
-        self.check_file_size(declared)?;
+        let declared_size = new_file.size.unwrap_or(0);
+        self.check_file_size(declared_size)?;
         self.context.upgrades.require(Feature::Files).await?;
-        let admitted = self
-            .admit_file(uploader, RECORD_BYTES as u64 + declared)
+        let quota_guard = self
+            .admit_file(uploader, RECORD_BYTES as u64 + declared_size)
             .await?;
-        let mut upload = self.files.begin(&uploader.owner, new).await?;
-        drop(admitted);
+        let mut upload = self.files.begin(&uploader.owner, new_file).await?;
+        drop(quota_guard);
 
-        let stored = Box::pin(self.receive(uploader, &mut upload, declared, body)).await;
+        let stored = Box::pin(self.receive(uploader, &mut upload, declared_size, body)).await;
         if stored.is_err() {
             CLEANUPS.note(Box::pin(upload.abandon()).await);
         }
@@ -173,9 +172,9 @@ impl TaskFiles {
             let size = upload.received() + bytes.len() as u64;
             self.check_file_size(size)?;
             if size > admitted_bytes {
-                let more = ADMITTED_AT_ONCE.max(size - admitted_bytes);
-                self.admit_file(uploader, more).await?;
-                admitted_bytes += more;
+                let additional_bytes = ADMITTED_AT_ONCE.max(size - admitted_bytes);
+                self.admit_file(uploader, additional_bytes).await?;
+                admitted_bytes += additional_bytes;
             }
             upload.push(&bytes).await?;
         }
@@ -183,13 +182,13 @@ impl TaskFiles {
         upload.finish().await
     }
 
-    /// Stores a file for the task that a worker holds. Like all output, it belongs to the client of
-    /// the task's root.
+    /// Stores a file for the task that a worker is running. Like all task output, the file belongs
+    /// to the client of the top-level task.
     pub async fn upload_for_task(
         &self,
         worker: &Agent,
         task: TaskId,
-        new: &NewFile,
+        new_file: &NewFile,
         body: FileBody<'_>,
     ) -> Result<StoredFile, Refusal> {
         let task = self.access.held_task(worker, task, "task_id").await?;
@@ -205,9 +204,9 @@ impl TaskFiles {
             end_user: None,
             is_for_task: true,
         };
-        let file = Box::pin(self.upload(&uploader, new, body)).await?;
+        let file = Box::pin(self.upload(&uploader, new_file, body)).await?;
 
-        // The task may have ended meanwhile, and lost its content.
+        // The task may have ended during the upload, and its content may have been erased.
         self.access.held_task(worker, task.id, "task_id").await?;
         attach(
             &self.context,
@@ -219,21 +218,21 @@ impl TaskFiles {
         .map(|()| file)
     }
 
-    /// Stores the content of a `data:` URL, unless its owner has it already. Without a name, any
-    /// name will do.
+    /// Stores the content of a `data:` URL as a file, or reuses an identical file of the same
+    /// owner. If `name` is `None`, the existing file may have any name.
     pub async fn store_inline(
         &self,
         uploader: &Uploader<'_>,
         name: Option<String>,
         DataUrl { header, content }: DataUrl,
     ) -> Result<Reference, Refusal> {
-        let sameness = if name.is_some() {
+        let match_by = if name.is_some() {
             Sameness::ContentNameAndType
         } else {
             Sameness::Content
         };
         let media_type = type_in(&header).unwrap_or_default().to_owned();
-        let new = NewFile {
+        let new_file = NewFile {
             name: name.unwrap_or_default(),
             media_type,
             size: Some(content.len() as u64),
@@ -241,13 +240,17 @@ impl TaskFiles {
 
         let file = match self
             .files
-            .reuse(&uploader.owner, &new, &content, sameness)
+            .reuse(&uploader.owner, &new_file, &content, match_by)
             .await?
         {
             Some(file) => file,
             None => {
-                Box::pin(self.upload(uploader, &new, stream::iter([Ok(content.into())]).boxed()))
-                    .await?
+                Box::pin(self.upload(
+                    uploader,
+                    &new_file,
+                    stream::iter([Ok(content.into())]).boxed(),
+                ))
+                .await?
             }
         };
 
@@ -257,8 +260,8 @@ impl TaskFiles {
         })
     }
 
-    /// Replaces the inline files of a turn with references, and likewise the signed addresses that
-    /// a page sends back.
+    /// Stores the inline files of a turn, and replaces them with references. Signed download URLs
+    /// that a page sends back are replaced with references too.
     pub(crate) async fn store_attachments(
         &self,
         uploader: &Uploader<'_>,
@@ -269,7 +272,7 @@ impl TaskFiles {
             if let Some(reference) = Box::pin(self.reference_for(uploader, part)).await? {
                 part.set("url", &reference.to_string());
             }
-            // Workers take this field for the server's word.
+            // Workers trust this field because the server sets it, so a client must not supply it.
             part.remove("file_id");
         }
         attachments.write_to(&mut input.message, &mut input.context);
@@ -283,8 +286,8 @@ impl TaskFiles {
     ) -> Result<Option<Reference>, Refusal> {
         let url = part.string("url").unwrap_or_default();
         if let Some(inline) = DataUrl::to_store(&url) {
-            // Until the last older node has gone, the file stays in its turn. So does one above a
-            // lowered limit.
+            // The file stays inline if it exceeds the size limit, which the operator may have
+            // lowered, or if older nodes that do not support stored files are still running.
             let fits = self.check_file_size(inline.content.len() as u64).is_ok();
             if !fits || !self.context.upgrades.allows(Feature::Files).await? {
                 return Ok(None);
@@ -305,14 +308,15 @@ impl TaskFiles {
             .file(id, Some(uploader.party().into()))
             .await?;
 
-        // A released worker has got this file inline in the turn that the page repeats.
+        // The page is repeating a file from an earlier turn. Workers on released libraries received
+        // the file inline then, so mark it to be inlined again.
         Ok(file.map(|file| Reference {
             file: id,
             inline: header_for(&file.media_type),
         }))
     }
 
-    /// Refuses a document that refers to a file which an agent's end user may not read.
+    /// Rejects a document that refers to a file which the end user may not read.
     pub async fn require_users_files(
         &self,
         owner: &ConversationOwner,
@@ -340,7 +344,7 @@ impl TaskFiles {
         Ok(())
     }
 
-    /// Lets a task that is about to be stored hold the files of its input.
+    /// Attaches the files that a task's input refers to. Call this before the task is stored.
     pub(crate) async fn attach_input(&self, task: &Task) -> Result<(), Refusal> {
         let files = files_in(&task.input);
         if files.is_empty() {
@@ -361,10 +365,11 @@ impl TaskFiles {
         Box::pin(attaching).await
     }
 
-    /// Lets a retry hold the files to which the steps that it takes over may refer.
-    pub(crate) async fn inherit_files(&self, retry: &Task, old: &Task) -> Result<(), Refusal> {
+    /// Attaches the files of the previous task to its retry, because the inherited step records may
+    /// refer to them.
+    pub(crate) async fn inherit_files(&self, retry: &Task, previous: &Task) -> Result<(), Refusal> {
         let files: Vec<FileId> = self
-            .of_task(old.id)
+            .of_task(previous.id)
             .await?
             .iter()
             .map(|file| file.id)
@@ -377,13 +382,13 @@ impl TaskFiles {
             &self.context,
             retry.id,
             files,
-            reader_for(FileParty::Agent(retry.client), old),
+            reader_for(FileParty::Agent(retry.client), previous),
         )
         .await
     }
 
-    /// A file that the caller may read, by itself or as the worker of `task`. Otherwise
-    /// `not_found`.
+    /// Loads a file that the caller may read, either directly or through its role in `task`. Fails
+    /// with `not_found` for any other file.
     pub async fn readable(
         &self,
         requester: Requester<'_>,
@@ -392,10 +397,8 @@ impl TaskFiles {
     ) -> Result<StoredFile, Refusal> {
         let mut reader = FileReader::from(party_of(requester)?);
         if let Some(task) = task {
-            reader = reader_for(
-                reader.party,
-                &self.access.with_history_for(requester, task).await?,
-            );
+            let task = self.access.with_history_for(requester, task).await?;
+            reader = reader_for(reader.party, &task);
         }
 
         Ok(self
@@ -410,7 +413,7 @@ impl TaskFiles {
         self.context.store.files_of_task(task).await
     }
 
-    /// Deletes a file that no task holds, as its owner.
+    /// Deletes a file. The caller must own the file, and the file must not be attached to a task.
     pub async fn delete(&self, requester: Requester<'_>, id: FileId) -> Result<(), Refusal> {
         let file = self.readable(requester, id, None).await?;
         let is_owner = match party_of(requester)? {
@@ -427,12 +430,11 @@ impl TaskFiles {
             return Err(ErrorCode::Forbidden.into());
         }
 
-        if self
+        let deleted_count = self
             .files
             .erase(FileSelection::Unattached(id), vec![file.client])
-            .await?
-            == 0
-        {
+            .await?;
+        if deleted_count == 0 {
             let message = "this file is attached to a task. To delete the file, delete that task or its conversation";
             return Err(Refusal::saying(ErrorCode::ErasureBlocked, message));
         }

@@ -1,12 +1,14 @@
-//! Handoffs: preparing the task that comes with a `task_handoff` message, and handling the
-//! recipient's answer.
+//! A handoff is a `task_handoff` message that offers a task to another agent. This module prepares
+//! the task, and handles the recipient's decision to accept or decline it.
 //!
-//! Accepting or declining settles the message. A decline is stored first and the stream's owner
-//! then cancels the task; a sweep finishes the cancellation if a node crashes in between.
+//! Either decision also acknowledges or rejects the message. A decline is stored first, and the
+//! task is cancelled afterwards. If a node crashes in between, a periodic job completes the
+//! cancellation.
 //!
-//! Rejecting the message declines the handoff in the same transaction. So does its expiry without
-//! an answer or any work, so a silent recipient cannot hold the sender's money forever. A recipient
-//! that starts work without answering keeps the task.
+//! Rejecting the message declines the handoff in the same transaction. The handoff is also declined
+//! if the message expires before the recipient has decided or started work, so that a silent
+//! recipient cannot tie up the sender's money forever. A recipient that starts work without
+//! deciding keeps the task.
 
 use std::sync::Arc;
 
@@ -29,7 +31,7 @@ use crate::context::Context;
 use crate::ports::store::{Accepted, ChildOrigin, NewMessage, StoreError, if_found};
 use crate::queues::Queues;
 
-/// Declined handoffs whose tasks are cancelled in one round.
+/// How many tasks of declined handoffs one run of the periodic job cancels.
 const CANCELLED_AT_ONCE: usize = 100;
 
 pub struct Handoffs {
@@ -44,13 +46,19 @@ pub struct Handoffs {
 }
 
 impl Handoffs {
-    /// Builds the task and handoff to be stored with a message.
+    /// Builds the task and the handoff that are stored together with a message.
     ///
     /// # Errors
-    /// The payload is invalid; the recipient is the sender, is inactive or lacks a required
-    /// capability; a referenced task is not the sender's; the price exceeds the sender's maximum.
-    pub(crate) async fn prepare(&self, sent: &NewMessage) -> Result<(Task, Handoff), Refusal> {
-        let message = &sent.message;
+    /// Fails if:
+    /// * The payload is invalid.
+    /// * The recipient is the sender, is inactive or lacks a required capability.
+    /// * The payload refers to a task that is not the sender's.
+    /// * The price exceeds the sender's maximum.
+    pub(crate) async fn prepare(
+        &self,
+        new_message: &NewMessage,
+    ) -> Result<(Task, Handoff), Refusal> {
+        let message = &new_message.message;
         let store = &self.context.store;
         let limits = &self.context.limits;
         check_other(message.from, message.to, "to_agent_id")?;
@@ -63,12 +71,14 @@ impl Handoffs {
         }
 
         request.check_recipient(&recipient.capabilities)?;
-        let mut named = None;
+        let mut referenced_task = None;
         let mut parent = None;
         for (field, id) in request.tasks() {
             let task = self.task_of(message.from, field, id).await?;
-            // Any other parent is only a label. A sender may hand off work that it has completed or
-            // failed, but must not get around a budget that way.
+            // The new task becomes a real child only if the sender is the provider of the named
+            // parent, and that parent has not completed or failed. Otherwise, `parent_task_id` is
+            // only a label. A priced handoff under a budget is always treated as a child, so that
+            // the sender cannot avoid the budget by ending the parent first.
             let has_ended = matches!(task.status, TaskStatus::Completed | TaskStatus::Failed);
             let spends_budget = request.price.is_some() && task.budget_root().is_some();
             if request.parent_task_id == Some(id)
@@ -79,23 +89,23 @@ impl Handoffs {
             }
 
             if request.task_id == Some(id) {
-                named = Some(task);
+                referenced_task = Some(task);
             }
         }
 
-        let new = request.new_task(recipient.id, named.as_ref(), limits)?;
-        let mut task = self.factory.paid_ahead(&sender, new).await?;
+        let task_request = request.new_task(recipient.id, referenced_task.as_ref(), limits)?;
+        let mut task = self.factory.paid_ahead(&sender, task_request).await?;
 
-        // A duplicate stores no task, and gets its receipt whatever has become of the parent and
-        // its budget.
+        // A duplicate message stores no task. Skip the checks on the parent and its budget, so that
+        // the sender still gets the original receipt.
         if let Some(parent) = parent
             && self.context.upgrades.allows(Feature::PaidWork).await?
-            && !self.is_duplicate(sent).await?
+            && !self.is_duplicate(new_message).await?
         {
             Box::pin(self.children.adopt(&sender, parent, &mut task)).await?;
-            task.queue
-                .iter_mut()
-                .for_each(|record| record.handoff = Some(HandoffStage::Offered));
+            if let Some(record) = &mut task.queue {
+                record.handoff = Some(HandoffStage::Offered);
+            }
         }
 
         self.admission.require_price(&recipient, &task)?;
@@ -114,7 +124,7 @@ impl Handoffs {
         Ok((task, handoff))
     }
 
-    /// Loads a task that the agent is a party to. Any other task is reported as not found.
+    /// Loads a task whose client or provider is the agent. Any other task is reported as not found.
     async fn task_of(
         &self,
         agent: AgentId,
@@ -135,41 +145,46 @@ impl Handoffs {
     /// Stores a message with its handoff and task in one transaction, unless it is a duplicate.
     pub(crate) async fn store(
         &self,
-        new: NewMessage,
+        new_message: NewMessage,
         task: Task,
         handoff: Handoff,
     ) -> Result<Accepted, Refusal> {
         let store = &self.context.store;
         if task.parent().is_none() {
-            return Ok(store.create_handoff(new, task, handoff).await?);
+            return Ok(store.create_handoff(new_message, task, handoff).await?);
         }
 
-        let origin = ChildOrigin::Handoff(Box::new((new.clone(), handoff)));
+        let origin = ChildOrigin::Handoff(Box::new((new_message.clone(), handoff)));
         let Err(refusal) = self.children.submit_adopted(task, origin).await else {
             return Ok(Accepted::New);
         };
-        if !self.is_duplicate(&new).await? {
+        if !self.is_duplicate(&new_message).await? {
             return Err(refusal);
         }
 
         Ok(store
-            .accept_messages(vec![new])
+            .accept_messages(vec![new_message])
             .await?
             .pop()
             .ok_or(ErrorCode::Internal)?)
     }
 
-    async fn is_duplicate(&self, new: &NewMessage) -> Result<bool, StoreError> {
-        let Some((key, _)) = &new.once else {
+    async fn is_duplicate(&self, new_message: &NewMessage) -> Result<bool, StoreError> {
+        let Some((key, _)) = &new_message.once else {
             return Ok(false);
         };
         self.context
             .store
-            .is_known(new.message.from, key.clone(), new.message.inserted_at)
+            .is_known(
+                new_message.message.from,
+                key.clone(),
+                new_message.message.inserted_at,
+            )
             .await
     }
 
-    /// Announces the task created by a handoff message. A child was announced by its batch.
+    /// Announces the task that a handoff message has created. A child task is skipped, because the
+    /// queue announced it when it was stored.
     pub(crate) fn created(&self, task: &Task, handoff: &Handoff) {
         if handoff.accepted_at.is_some() {
             publish_verdict(
@@ -186,25 +201,27 @@ impl Handoffs {
         }
     }
 
-    /// Loads a message's handoff and its task. The caller must check authorisation.
+    /// Loads a message's handoff and its task. The caller must check authorization.
     ///
     /// # Errors
-    /// `not_found`: the message has no handoff.
+    /// Fails with `not_found` if the message has no handoff.
     pub async fn of(&self, id: MessageId) -> Result<(Handoff, Task), Refusal> {
         let handoff = self.context.store.handoff(id).await?;
         let task = self.context.store.task(handoff.task).await?;
         Ok((handoff, task))
     }
 
-    /// Stores and applies the recipient's answer. Returns whether it was the first.
+    /// Stores and applies the recipient's decision. Returns `false` if the same decision was
+    /// already stored.
     ///
     /// # Errors
-    /// `handoff_not_active`: it already answered differently, or the task has ended.
+    /// Fails with `handoff_not_active` if the recipient has already decided differently, or if the
+    /// task has ended.
     pub async fn answer(
         &self,
         id: MessageId,
         answer: Answer,
-        by: Option<AgentId>,
+        acting_agent: Option<AgentId>,
     ) -> Result<bool, Refusal> {
         let now = self.context.environment.now();
         let (_, task) = self.of(id).await?;
@@ -216,7 +233,8 @@ impl Handoffs {
         {
             Ok(changed) => changed,
             Err(StoreError::Conflict) => {
-                // The conflicting change is committed by now.
+                // The conflicting change has been committed by now, so reload the handoff to report
+                // the precise error.
                 let (handoff, task) = self.of(id).await?;
                 handoff.answered(&answer, &task, now)?;
                 return Err(ErrorCode::Overloaded.into());
@@ -231,7 +249,7 @@ impl Handoffs {
             }
             (Answer::Accept, None) => {}
             (Answer::Decline(_), _) => {
-                self.cancel(&self.context.store.handoff(id).await?, by)
+                self.cancel(&self.context.store.handoff(id).await?, acting_agent)
                     .await?
             }
         }
@@ -240,8 +258,13 @@ impl Handoffs {
     }
 
     /// Cancels a declined handoff's task, which refunds the escrow.
-    async fn cancel(&self, handoff: &Handoff, by: Option<AgentId>) -> Result<(), Refusal> {
-        // A queue would cancel the task whoever its provider is by now.
+    async fn cancel(
+        &self,
+        handoff: &Handoff,
+        acting_agent: Option<AgentId>,
+    ) -> Result<(), Refusal> {
+        // Do not cancel a task that has been reassigned. For a queued task, the cancellation below
+        // would not check the provider.
         let task = if_found(self.context.store.task_without_input(handoff.task).await)?;
         if task.is_some_and(|task| task.provider != handoff.to) {
             return Ok(self
@@ -251,10 +274,10 @@ impl Handoffs {
                 .await?);
         }
 
-        let ending = Ending::cancelled(handoff.reason.as_deref());
+        let outcome = Ending::cancelled(handoff.reason.as_deref());
         match self
             .endings
-            .finish(handoff.task, ending, by, Some(handoff.to))
+            .finish(handoff.task, outcome, acting_agent, Some(handoff.to))
             .await
         {
             Ok(_) => {}
@@ -277,18 +300,19 @@ impl Handoffs {
     /// Ends the task of an accepted handoff.
     ///
     /// # Errors
-    /// `handoff_not_active`: it was not accepted, or the task has ended; a document is too large.
+    /// Fails with `handoff_not_active` if the handoff was not accepted or the task has ended. Also
+    /// fails if the output or error is too large.
     pub async fn finish(
         &self,
         id: MessageId,
-        ending: Ending,
-        by: Option<AgentId>,
+        outcome: Ending,
+        acting_agent: Option<AgentId>,
     ) -> Result<(Handoff, Task), Refusal> {
         let (handoff, task) = self.of(id).await?;
         handoff.must_be(HandoffState::Accepted, &task)?;
         match self
             .endings
-            .finish(handoff.task, ending, by, Some(handoff.to))
+            .finish(handoff.task, outcome, acting_agent, Some(handoff.to))
             .await
         {
             Ok(task) => Ok((handoff, task)),

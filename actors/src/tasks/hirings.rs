@@ -1,4 +1,5 @@
-//! Creates, retries and lists hirings.
+//! Creates, retries and lists hirings. A hiring is a request to `POST /agents/<did>/hire`, which
+//! gives one agent a task at that agent's listed price.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::context::Context;
 use crate::ports::store::{ChildOrigin, HiringFilter, Page, PageRequest, StoreError, StoreResult};
 use crate::presence::online::Online;
 
-/// Poll interval while waiting for an agent to reconnect.
+/// How often to check whether an agent has reconnected.
 const LOOK_AGAIN: Duration = Duration::from_millis(25);
 
 pub struct Hirings {
@@ -35,11 +36,12 @@ pub struct Hirings {
 }
 
 impl Hirings {
-    /// Creates a hiring and its task. The hiring fails if the agent is offline, unless the request
-    /// sets `queue`.
+    /// Creates a hiring and its task. The price is the agent's listed price, unless the request
+    /// names one. If the agent is offline, the hiring is stored as failed, unless the request sets
+    /// `queue`.
     ///
     /// # Errors
-    /// As for `Submitter::create`; the price is the agent's, unless the request names one.
+    /// Fails for the same reasons as `Submitter::create`.
     pub async fn hire(
         &self,
         user: Option<UserId>,
@@ -48,21 +50,24 @@ impl Hirings {
         request: HireRequest,
         key: Option<RequestHash>,
     ) -> Result<(Hiring, Task), Refusal> {
-        if let Some(field) = request
-            .agreement_id
-            .map(|_| "agreement_id")
-            .or(request.up_to.map(|_| "up_to"))
-        {
+        let unsupported_field = if request.agreement_id.is_some() {
+            Some("agreement_id")
+        } else if request.up_to.is_some() {
+            Some("up_to")
+        } else {
+            None
+        };
+        if let Some(field) = unsupported_field {
             let message = "cannot be used when you hire an agent. To use this field, create a task with POST /api/v1/tasks";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
 
         let parent = request.parent_task_id;
-        let queue = request.queue || parent.is_some();
+        let may_queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
-        let offered = request.price;
+        let offered_price = request.price;
         let request = request.task(agent.id, capability);
-        let price = offered
+        let price = offered_price
             .or(agent.handlers.terms(&request.capability).price)
             .or(Some(agent.default_price()));
         let request = TaskRequest { price, ..request };
@@ -74,7 +79,7 @@ impl Hirings {
                 .require_capabilities(&agent, &request.capability)?;
         }
 
-        self.await_return(&agent, queue).await;
+        self.await_return(&agent, may_queue).await;
         let now = self.context.environment.now();
         let id = HiringId::new(now, self.context.environment.id_entropy());
         let payment = self
@@ -97,7 +102,7 @@ impl Hirings {
 
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
-        self.fail_if_absent(&mut task, queue);
+        self.fail_if_absent(&mut task, may_queue);
         let hiring = Hiring {
             id,
             user: user.or(client.owner),
@@ -125,49 +130,49 @@ impl Hirings {
             self.submitter.created_earlier(&task, stored).await?
         };
 
-        if let Some(made) = earlier {
-            let hiring = made.hiring.ok_or(ErrorCode::Internal)?;
-            return Ok((self.context.store.hiring(hiring).await?, made));
+        if let Some(existing_task) = earlier {
+            let hiring = existing_task.hiring.ok_or(ErrorCode::Internal)?;
+            return Ok((self.context.store.hiring(hiring).await?, existing_task));
         }
 
         self.announcer.notify_submitted(&task, Some(&hiring));
         Ok((hiring, task))
     }
 
-    /// Tries a failed or cancelled hiring again, with a new task of the same content.
+    /// Retries a failed or cancelled hiring with a new task that has the same content.
     ///
     /// # Errors
-    /// It is neither failed nor cancelled, or the agent cannot be hired any more.
+    /// Fails if the hiring is neither failed nor cancelled, or if the agent can no longer be hired.
     pub async fn retry(
         &self,
         client: &Agent,
         hiring: &Hiring,
-        queue: bool,
+        may_queue: bool,
     ) -> Result<(Hiring, Task), Refusal> {
         hiring.status.check_retry()?;
-        let old = self.context.store.task(hiring.task).await?;
-        if old.parent().is_some() {
+        let previous_task = self.context.store.task(hiring.task).await?;
+        if previous_task.parent().is_some() {
             let message = "this endpoint cannot retry a child task. Use POST /api/v1/tasks/<id>/retry instead";
             return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
         }
 
         let agent = self.admission.provider(client, hiring.agent).await?;
-        self.await_return(&agent, queue).await;
+        self.await_return(&agent, may_queue).await;
         let payment = self
             .admission
-            .payment_to(Some(&agent), client, &old.payment_request())
+            .payment_to(Some(&agent), client, &previous_task.payment_request())
             .await?;
 
         let now = self.context.environment.now();
-        let terms = self.factory.usual_terms(old.provider, now);
+        let queue_record = self.factory.usual_terms(previous_task.provider, now);
         let mut task = Task {
             payment,
-            queue: terms,
-            ..old.retry(self.factory.new_id(now), now)
+            queue: queue_record,
+            ..previous_task.retry(self.factory.new_id(now), now)
         };
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
-        self.fail_if_absent(&mut task, queue);
+        self.fail_if_absent(&mut task, may_queue);
 
         let hiring = self
             .context
@@ -182,10 +187,10 @@ impl Hirings {
         Ok((hiring, task))
     }
 
-    /// Waits for an agent that has just lost its connection: its node was restarted, or its network
-    /// changed.
-    async fn await_return(&self, agent: &Agent, queue: bool) {
-        let is_missing = || !queue && !self.online.contains(agent.id);
+    /// Waits briefly for an agent that has just lost its connection, for example because its node
+    /// was restarted or its network changed.
+    async fn await_return(&self, agent: &Agent, may_queue: bool) {
+        let is_missing = || !may_queue && !self.online.contains(agent.id);
         while is_missing()
             && self
                 .online
@@ -195,8 +200,8 @@ impl Hirings {
         }
     }
 
-    fn fail_if_absent(&self, task: &mut Task, queue: bool) {
-        if !queue && !self.online.contains(task.provider) {
+    fn fail_if_absent(&self, task: &mut Task, may_queue: bool) {
+        if !may_queue && !self.online.contains(task.provider) {
             task.status = TaskStatus::Failed;
             task.error = Some(Json::of(
                 &json!({ "type": FailureReason::AgentUnresponsive.as_str() }),

@@ -1,21 +1,28 @@
-//! The services for tasks. Each has one job, and holds only the services that it calls.
+//! The services for tasks. Each service has one responsibility, and holds references only to the
+//! services that it calls.
 //!
-//! `actors/src/node/task_services.rs` builds them, from the lowest layer up.
+//! `actors/src/node/task_services.rs` builds the services, from the lowest layer up.
 //!
 //! # Layout
-//! * `submitter` stores a new task, `factory` builds it, and `admission` checks its provider, price
-//!   and quota.
-//! * `children`, `hirings` and `handoffs` create related tasks.
-//! * `retries` creates a retry, `retry_checks` may reject it, and `continuation` gives it its step
-//!   records and files. `hirings` retries a hiring.
-//! * `endings`, `reassignment` and `cancellation` end or move a task. `cancellation` also decides
-//!   what an end user may cancel. `bulk` acts on many tasks.
-//! * `replies` (answers and steering), `notes`, `events` and `files` send something to a task.
-//! * `access` finds a caller's role in a task, and what the caller may see.
-//! * `queries` and `steps` read a task. `assignments` loads what a worker receives with a claim.
-//! * `announcer` publishes a task's creation and end. `effects` publishes the other effects of a
-//!   batch.
-//! * `retention` deletes old tasks.
+//! * `submitter` stores a new task, `factory` builds the task, and `admission` checks its provider,
+//!   price and quota.
+//! * `children`, `hirings`, `handoffs` and `cleanups` create particular kinds of tasks.
+//! * `retries` creates a retry, `retry_checks` may reject the retry, and `continuation` gives the
+//!   retry the step records and files of the failed task.
+//! * `completion`, `reassignment` and `cancellation` end a task or move it to another provider.
+//!   `bulk` applies one action to many tasks.
+//! * `replies`, `notes`, `events` and `files` send answers, messages, events and files to a task.
+//! * `access` determines a caller's role in a task, and what the caller may see.
+//!   `end_user_quotas` limits how much each end user can store.
+//! * `queries` and `steps` read a task. `assignments` loads the data that a worker receives when it
+//!   claims a task.
+//! * `announcer` publishes the creation and the end of a task. `effects` publishes the other
+//!   results of a committed batch of task changes.
+//! * `notifications` delivers task events to the agents involved, and `turn_notifications`
+//!   publishes updates about the turns of a conversation.
+//! * `channel` carries data between a task's client and its provider.
+//! * `stalls` detects tasks whose provider has gone away, `traces` exports traces, and `retention`
+//!   deletes old tasks.
 
 pub mod access;
 pub mod admission;

@@ -1,10 +1,11 @@
-//! Notifies agents and users of task events on their own topics, and replays missed events when
-//! they reconnect.
+//! Notifies agents and users of task events on their own topics, and replays the missed events when
+//! they reconnect. This module calls such an agent or user a reader.
 //!
-//! A notification counts as received once its connection shows a later sign of life. That position
-//! is tracked per agent or user, across connections, and stored periodically. Missed events are
-//! derived from it and the task records. So a half-open connection, a killed node or a long absence
-//! loses no notification, and a received one is not repeated.
+//! A notification counts as received once the connection shows activity after the notification was
+//! sent. Each reader has a cursor that records which notifications it has received. The cursor is
+//! shared by all of the reader's connections, and is stored periodically. Missed events are derived
+//! from the cursor and the task records. A half-open connection, a killed node or a long absence
+//! therefore loses no notification, and a received notification is not repeated.
 
 mod feed;
 
@@ -33,9 +34,10 @@ use crate::ports::store::StoreResult;
 
 pub use self::feed::Joined;
 
-/// Missed tasks replayed to one join, per kind (assigned, withdrawn, ended). The newest are sent.
+/// The maximum number of missed tasks of each kind (assigned, withdrawn and ended) that are
+/// replayed to a new subscriber. If there are more, the newest are sent.
 const MISSED_MAX: usize = 1_000;
-/// Cursors stored per transaction.
+/// The maximum number of cursors that one transaction stores.
 const MARKS_AT_ONCE: usize = 1_000;
 
 /// Publishes task notifications and tracks their delivery.
@@ -46,10 +48,10 @@ pub struct News {
     marks: Mutex<HashMap<Owner, Mark>>,
 }
 
-/// An agent's or user's delivery cursor across its connections to this node.
+/// The delivery cursor that a reader's connections to this node share.
 struct Mark {
     heard: NoticeCursor,
-    /// Number of joins that advance the cursor.
+    /// The number of subscriptions that use the cursor.
     joins: usize,
     /// Whether the cursor has changes that are not stored yet.
     is_new: bool,
@@ -60,7 +62,7 @@ struct Missed {
     heard: NoticeCursor,
     /// Whether the store has a cursor for the reader.
     is_kept: bool,
-    /// Oldest first.
+    /// The missed task changes, oldest first.
     news: Vec<TaskNews>,
     read_at: Timestamp,
 }
@@ -98,18 +100,19 @@ impl News {
         }
     }
 
-    /// Subscribes a join to the reader's own topic. Call [`Joined::begin`] after the join's reply.
+    /// Subscribes a connection to the reader's own topic. Call [`Joined::begin`] after replying to
+    /// the join request.
     pub async fn join(
         self: &Arc<Self>,
         reader: Owner,
-        outlet: &Arc<Outlet>,
-        life: &Arc<PeerLiveness>,
+        subscriber: &Arc<Outlet>,
+        liveness: &Arc<PeerLiveness>,
     ) -> Joined {
-        Joined::new(self, reader, outlet, life).await
+        Joined::new(self, reader, subscriber, liveness).await
     }
 
-    /// The default position for a reader without a cursor: when it was last seen, or now if it
-    /// never was.
+    /// Returns the time from which to replay notifications for a reader that has no cursor. This is
+    /// when the reader was last seen, or the current time for a new reader.
     #[must_use]
     pub fn heard_until(&self, last_seen_at: Option<Timestamp>) -> Timestamp {
         last_seen_at.unwrap_or_else(|| self.context.environment.now())
@@ -117,121 +120,125 @@ impl News {
 
     async fn missed(&self, reader: Owner, until: Timestamp) -> StoreResult<Missed> {
         let read_at = self.context.environment.now();
-        let kept_ms = i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
-        let oldest = read_at.plus_ms(-kept_ms);
+        let retention_ms =
+            i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
+        let oldest = read_at.plus_ms(-retention_ms);
 
-        // Read the in-memory cursor both before and after the query: a reader that reconnects right
-        // after its first join has no stored cursor yet, and the in-memory one is dropped once
-        // stored.
-        let here = || {
+        // Read the in-memory cursor both before and after the query. A reader that reconnects right
+        // after its first subscription has no stored cursor yet, and the in-memory cursor is
+        // dropped as soon as it has been stored.
+        let in_memory_cursor = || {
             self.marks
                 .lock()
                 .get(&reader)
-                .map(|mark| mark.heard.clone())
+                .map(|entry| entry.heard.clone())
         };
-        let before = here();
-        let until = before.as_ref().map_or(until, NoticeCursor::all_until);
-        let (stored, mut news) = self
+        let cursor_before_query = in_memory_cursor();
+        let until = cursor_before_query
+            .as_ref()
+            .map_or(until, NoticeCursor::all_until);
+        let (stored_cursor, mut changes) = self
             .context
             .store
             .task_news(reader, until, oldest, MISSED_MAX)
             .await?;
 
-        let is_kept = stored.is_some();
-        let known = stored
+        let is_stored = stored_cursor.is_some();
+        let merged_cursor = stored_cursor
             .into_iter()
-            .chain(before)
-            .chain(here())
+            .chain(cursor_before_query)
+            .chain(in_memory_cursor())
             .reduce(NoticeCursor::and);
-        let heard = known.unwrap_or_else(|| {
+        let cursor = merged_cursor.unwrap_or_else(|| {
             // Start a cursor, so that notifications missed from now on can be replayed.
-            NoticeCursor::until(if news.is_empty() { read_at } else { until })
+            NoticeCursor::until(if changes.is_empty() { read_at } else { until })
         });
-        news.retain(|news| news.is_new_to(&heard));
-        news.sort_by_key(|news| news.at);
+        changes.retain(|changes| changes.is_new_to(&cursor));
+        changes.sort_by_key(|changes| changes.at);
         Ok(Missed {
-            heard,
-            is_kept,
-            news,
+            heard: cursor,
+            is_kept: is_stored,
+            news: changes,
             read_at,
         })
     }
 
-    /// Registers a join with the reader's cursor. `is_kept`: whether the store already has a
-    /// cursor.
-    fn begin(&self, reader: Owner, heard: NoticeCursor, is_kept: bool) {
-        let mut marks = self.marks.lock();
-        match marks.entry(reader) {
+    /// Registers a subscription with the reader's cursor. `is_stored` says whether the store
+    /// already has a cursor for the reader.
+    fn begin(&self, reader: Owner, cursor: NoticeCursor, is_stored: bool) {
+        let mut cursors = self.marks.lock();
+        match cursors.entry(reader) {
             Entry::Vacant(vacant) => {
                 vacant.insert(Mark {
-                    heard,
+                    heard: cursor,
                     joins: 1,
-                    is_new: !is_kept,
+                    is_new: !is_stored,
                 });
             }
-            Entry::Occupied(mut mark) => {
-                let mark = mark.get_mut();
-                mark.heard = mark.heard.clone().and(heard);
-                mark.joins += 1;
+            Entry::Occupied(mut entry) => {
+                let entry = entry.get_mut();
+                entry.heard = entry.heard.clone().and(cursor);
+                entry.joins += 1;
             }
         }
     }
 
-    /// Unregisters a join, and drops the cursor if it is unused and stored.
+    /// Unregisters a subscription. The in-memory cursor is dropped once it is unused and stored.
     fn end(&self, reader: Owner) {
-        let mut marks = self.marks.lock();
-        if let Some(mark) = marks.get_mut(&reader) {
-            mark.joins -= 1;
-            if mark.joins == 0 && !mark.is_new {
-                marks.remove(&reader);
+        let mut cursors = self.marks.lock();
+        if let Some(entry) = cursors.get_mut(&reader) {
+            entry.joins -= 1;
+            if entry.joins == 0 && !entry.is_new {
+                cursors.remove(&reader);
             }
         }
     }
 
     /// Advances a reader's cursor.
-    fn note(&self, reader: Owner, heard: NoticeCursor) {
-        if let Some(mark) = self.marks.lock().get_mut(&reader) {
-            let heard = mark.heard.clone().and(heard);
-            mark.is_new |= heard != mark.heard;
-            mark.heard = heard;
+    fn note(&self, reader: Owner, cursor: NoticeCursor) {
+        if let Some(entry) = self.marks.lock().get_mut(&reader) {
+            let cursor = entry.heard.clone().and(cursor);
+            entry.is_new |= cursor != entry.heard;
+            entry.heard = cursor;
         }
     }
 
-    /// Stores changed cursors. Call periodically.
+    /// Stores the cursors that have changed. A periodic job calls this.
     ///
     /// # Errors
-    /// The store cannot be written; the next call retries.
+    /// Fails if the store cannot be written. The next call tries again.
     pub async fn flush(&self) -> StoreResult<()> {
-        let changed: Vec<Owner> = {
-            let marks = self.marks.lock();
-            marks
+        let changed_readers: Vec<Owner> = {
+            let cursors = self.marks.lock();
+            cursors
                 .iter()
-                .filter(|(_, mark)| mark.is_new)
+                .filter(|(_, entry)| entry.is_new)
                 .map(|(reader, _)| *reader)
                 .collect()
         };
 
-        for some in changed.chunks(MARKS_AT_ONCE) {
-            let new: Vec<(Owner, NoticeCursor)> = {
-                let marks = self.marks.lock();
-                some.iter()
-                    .filter_map(|reader| Some((*reader, marks.get(reader)?.heard.clone())))
+        for readers in changed_readers.chunks(MARKS_AT_ONCE) {
+            let snapshots: Vec<(Owner, NoticeCursor)> = {
+                let cursors = self.marks.lock();
+                readers
+                    .iter()
+                    .filter_map(|reader| Some((*reader, cursors.get(reader)?.heard.clone())))
                     .collect()
             };
             self.context
                 .store
-                .note_news_heard(&self.node, new.clone())
+                .note_news_heard(&self.node, snapshots.clone())
                 .await?;
 
-            let mut marks = self.marks.lock();
-            for (reader, stored) in new {
-                let Some(mark) = marks.get_mut(&reader) else {
+            let mut cursors = self.marks.lock();
+            for (reader, stored) in snapshots {
+                let Some(entry) = cursors.get_mut(&reader) else {
                     continue;
                 };
                 // The cursor may have advanced during the write.
-                mark.is_new = mark.heard != stored;
-                if mark.joins == 0 && !mark.is_new {
-                    marks.remove(&reader);
+                entry.is_new = entry.heard != stored;
+                if entry.joins == 0 && !entry.is_new {
+                    cursors.remove(&reader);
                 }
             }
         }
@@ -240,22 +247,20 @@ impl News {
     }
 }
 
-/// The reader's view of the task or its hiring; `None` if the hiring is needed but missing.
+/// Encodes the task or its hiring as the reader may see it. Returns `None` if the event is about a
+/// hiring, but `hiring` is `None`.
 fn payload(reader: Owner, about: About, task: &Task, hiring: Option<&Hiring>) -> Option<Json> {
     #[derive(Serialize)]
     struct Payload<'a> {
         hiring: HiringView<'a>,
     }
-    let is_client = !matches!(reader, Owner::Agent(agent) if agent != task.client);
+
+    let side = match reader {
+        Owner::Agent(agent) if agent != task.client => Side::Provider,
+        _ => Side::Client,
+    };
     match about {
-        About::Task => Some(task_payload(
-            task,
-            if is_client {
-                Side::Client
-            } else {
-                Side::Provider
-            },
-        )),
+        About::Task => Some(task_payload(task, side)),
         About::Hiring => hiring.map(|hiring| {
             Json::of(&Payload {
                 hiring: hiring.view(),

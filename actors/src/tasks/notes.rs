@@ -1,4 +1,5 @@
-//! Messages about a task, from one of its parties to the others.
+//! Stores and delivers notes. A note is a text message about a task, which the task's client, its
+//! provider or a user sends to the others.
 
 use std::sync::Arc;
 
@@ -29,10 +30,10 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Adds a note to a task; the other parties get it as a message.
+    /// Adds a note to a task, and sends the note to the task's other parties as a message.
     ///
     /// # Errors
-    /// The text is invalid, or the task has reached its note limit.
+    /// Fails if the text is invalid, or if the task has reached its limit of notes.
     pub async fn add(
         &self,
         task: &Task,
@@ -55,16 +56,16 @@ impl Notes {
             .await
             .map_err(|error| error.at(limit))?;
 
-        if agent != Some(task.provider)
-            && task
-                .queue
-                .as_ref()
-                .is_some_and(|record| record.input_needed)
-        {
+        let needs_input = task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.input_needed);
+        if needs_input && agent != Some(task.provider) {
             self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
         }
 
-        // The task may have been parked since it was read, so its state does not decide this.
+        // Send the signal even if the task appears to be running, because it may have been parked
+        // since it was read.
         if task.queue.is_some() && !task.status.is_final() && is_steering(task, &note) {
             self.queues
                 .calls
@@ -76,11 +77,12 @@ impl Notes {
         Ok(note)
     }
 
-    /// The notes of the client's side that answered no question, including those for the tasks that
-    /// this one continues.
+    /// Returns a task's steering messages, which are the notes from the client's side that did not
+    /// answer a question. This includes the notes of the earlier tasks that this task retries.
     pub async fn steering(&self, id: TaskId) -> Result<Vec<Note>, Refusal> {
         let mut notes = self.list(id).await?;
-        // Read second, so that it knows of every note that was an answer.
+        // Read the task after the notes, so that the task's record marks every listed note that was
+        // an answer.
         let task = self.context.store.task_without_input(id).await?;
         for earlier in task.earlier_tasks() {
             let older = self.list(earlier).await?;
@@ -126,9 +128,10 @@ impl Notes {
             }))
         };
 
-        let providers_owner = match user.filter(|_| task.provider != NOBODY) {
-            Some(_) => self.context.store.agent(task.provider).await?.owner,
-            None => None,
+        let provider_owner = if user.is_some() && task.provider != NOBODY {
+            self.context.store.agent(task.provider).await?.owner
+        } else {
+            None
         };
         if let Some(agent) = agent {
             self.analytics.record(Event::MessageSent(agent));
@@ -136,14 +139,14 @@ impl Notes {
 
         for (party, owner) in [
             (task.client, task.client_owner),
-            (task.provider, providers_owner),
+            (task.provider, provider_owner),
         ] {
             if Some(party) != agent && party != NOBODY {
                 self.analytics.record(Event::MessageReceived(party));
-                let told = message(user.filter(|user| owner == Some(*user)));
+                let payload = message(user.filter(|user| owner == Some(*user)));
                 self.context
                     .pubsub
-                    .publish(&agent_topic(party), event::NEW_MESSAGE, told);
+                    .publish(&agent_topic(party), event::NEW_MESSAGE, payload);
             }
         }
 

@@ -1,4 +1,4 @@
-//! Reads tasks. The caller decides who may see the result.
+//! Reads tasks. The caller must check who may see the result.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ pub struct TaskQueries {
 }
 
 impl TaskQueries {
-    /// The task with its input as that was sent.
+    /// Returns the task with its input as the client sent it. This loads an omitted input, and
+    /// restores inline files.
     pub async fn with_input<'a>(&self, task: &'a Task) -> Result<Cow<'a, Task>, Refusal> {
         if !task.lacks_input() {
             return Ok(Cow::Borrowed(task));
@@ -39,8 +40,8 @@ impl TaskQueries {
         .map(Cow::Owned)
     }
 
-    /// A page of tasks with their inputs as those were sent. It ends early once their files have
-    /// filled it.
+    /// Restores the inline files in a page of tasks. The page is cut short once the restored inputs
+    /// reach the size limit.
     pub async fn with_inputs(&self, stored: Page<Task>) -> Result<Page<Task>, Refusal> {
         let mut page = Page {
             items: Vec::new(),
@@ -66,7 +67,8 @@ impl TaskQueries {
         self.context.store.task(id).await
     }
 
-    /// For a caller that sends the task to nobody.
+    /// Loads a task without its input, which is cheaper if the caller does not send the task to
+    /// anyone.
     pub async fn get_without_input(&self, id: TaskId) -> StoreResult<Task> {
         self.context.store.task_without_input(id).await
     }
@@ -79,7 +81,7 @@ impl TaskQueries {
         self.context.store.checkpoint(task).await
     }
 
-    /// A task's newest checkpoint, even if only its workers may see it.
+    /// Returns a task's newest checkpoint, even if only the task's workers may see it.
     pub async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
         self.context.store.worker_checkpoint(task).await
     }
@@ -88,7 +90,7 @@ impl TaskQueries {
         self.context.store.timeline(id).await
     }
 
-    pub async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
-        self.context.store.dead_letters(of, page).await
+    pub async fn dead_letters(&self, owner: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
+        self.context.store.dead_letters(owner, page).await
     }
 }

@@ -35,7 +35,7 @@ impl Reassignment {
     /// Gives a pending task to another provider.
     ///
     /// # Errors
-    /// It is not pending, or the new provider cannot take it.
+    /// Fails if the task is not pending, or if the new provider cannot take the task.
     pub async fn reassign(
         &self,
         client: &Agent,
@@ -65,15 +65,17 @@ impl Reassignment {
         };
         self.queues.hints.provider_named(task.provider);
 
-        // Unconditional: `before` may be stale, and a replaced provider must stop receiving events.
+        // Publish this even if the provider seems unchanged. `before` may be stale, and a replaced
+        // provider must stop receiving events.
         channel::reassigned(&self.context.pubsub, &task);
 
-        // The reassignment above has already notified the previous provider.
+        // Only the new provider is notified here. The reassignment above has already notified the
+        // previous provider.
         if !task.is_withheld() {
-            let told = task_payload(&*self.queries.with_input(&task).await?, Side::Provider);
+            let payload = task_payload(&*self.queries.with_input(&task).await?, Side::Provider);
             self.context
                 .pubsub
-                .publish(&agent_topic(task.provider), event::TASK_CREATED, told);
+                .publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
         }
 
         if before.provider != task.provider {
@@ -84,18 +86,11 @@ impl Reassignment {
     }
 
     async fn reassign_queued(&self, before: &Task, provider: AgentId) -> Result<Task, Refusal> {
-        let task = task_of(
-            self.queues
-                .calls
-                .apply(
-                    before.id,
-                    WorkEvent::Reassign {
-                        provider,
-                        by: before.client,
-                    },
-                )
-                .await?,
-        )?;
+        let event = WorkEvent::Reassign {
+            provider,
+            by: before.client,
+        };
+        let task = task_of(self.queues.calls.apply(before.id, event).await?)?;
 
         if ![NOBODY, provider].contains(&before.provider) {
             self.context.pubsub.publish(

@@ -1,4 +1,8 @@
-//! Takes a client's answers and messages for an open task.
+//! Handles the answers and messages that a client sends to an open task.
+//!
+//! A task's handler can ask questions, and the questions of child tasks are forwarded to their
+//! ancestors. Some questions may be answered only by the owner of the task's client, and not by an
+//! end user.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,7 +26,8 @@ use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::{Queues, task_of};
 
-/// An end user whose share of the store is full can still approve, and give a short answer.
+/// An answer up to this size does not count against an end user's storage limit, so an end user at
+/// the limit can still approve something or give a short answer.
 const UNCOUNTED_ANSWER_BYTES: usize = 4 * 1024;
 
 pub struct Replies {
@@ -34,7 +39,7 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// Stores answers, or none of them if one is refused.
+    /// Stores the answers to a task's questions. If one answer is rejected, none is stored.
     pub async fn answer(
         &self,
         requester: Requester<'_>,
@@ -64,16 +69,20 @@ impl Replies {
         }
 
         request.is_forwarded = matches!(requester, Requester::Forwarded(..));
-        let mut admitted = None;
+        let mut quota_guard = None;
         if let Requester::EndUser(user) = requester {
-            // Not refused, since a page sends its options with every answer.
-            request.options.take_if(|_| !task.has_end_users_options());
+            // Options that the end user may not change are ignored instead of rejected, because a
+            // page sends its options with every answer.
+            if !task.has_end_users_options() {
+                request.options = None;
+            }
+
             if request.bytes() > UNCOUNTED_ANSWER_BYTES {
-                let more = EndUserUsage {
+                let usage = EndUserUsage {
                     bytes: request.bytes() as u64,
                     open_turns: 0,
                 };
-                admitted = Some(self.end_user_shares.admit(user, more).await?);
+                quota_guard = Some(self.end_user_shares.admit(user, usage).await?);
             }
         }
 
@@ -93,37 +102,37 @@ impl Replies {
         let respondent = self.respondent_to(requester, &task, &questions).await?;
         let event = Event::Answers(Box::new(request), respondent);
         let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
-        drop(admitted);
+        drop(quota_guard);
         Ok(OpenQuestions {
             questions: task.questions().cloned().collect(),
         })
     }
 
-    /// As whom a task's client answers these questions. To a descendant that another owner has
-    /// hired, it is no owner.
+    /// Returns the role in which the caller answers these questions. If a descendant that belongs
+    /// to another owner asked one of them, the caller counts only as a client, and not as an owner.
     async fn respondent_to(
         &self,
         requester: Requester<'_>,
         task: &Task,
         questions: &[&str],
     ) -> Result<Respondent, Refusal> {
-        let is_for_anybody = |id: &str| {
-            let is_repeated = task
+        let skips_owner_check = |id: &str| {
+            let is_already_answered = task
                 .queue
                 .as_ref()
                 .is_some_and(|record| record.waits.answered.contains_key(id));
             let mut open = task.questions().filter(|open| open.id == id);
-            is_repeated
+            is_already_answered
                 || open.any(|open| open.task_id.is_none() || open.admits(Respondent::Client))
         };
         let asking_tasks: HashSet<TaskId> = questions
             .iter()
-            .filter(|id| !is_for_anybody(id))
+            .filter(|id| !skips_owner_check(id))
             .filter_map(|id| asking_task(id))
             .collect();
 
-        for asking in asking_tasks {
-            let asking = match self.context.store.task_without_input(asking).await {
+        for asking_task_id in asking_tasks {
+            let asking = match self.context.store.task_without_input(asking_task_id).await {
                 Err(StoreError::NotFound) => continue,
                 found => found?,
             };
@@ -137,8 +146,8 @@ impl Replies {
         Ok(requester.respondent())
     }
 
-    /// Checks every open question that a message could answer, because another request may answer
-    /// the first one.
+    /// Determines which open questions a message from this caller may answer. All open text
+    /// questions are checked, because a concurrent request may answer the first one.
     async fn authority_of(
         &self,
         requester: Requester<'_>,
@@ -173,8 +182,8 @@ impl Replies {
         Ok(authority)
     }
 
-    /// Writes to a task's other parties. A client's message also answers an `input` question, or
-    /// steers a turn.
+    /// Sends a message to a task's other parties. A client's message also answers an open text
+    /// question, or else steers a conversation turn.
     pub async fn send_message(
         &self,
         requester: Requester<'_>,
@@ -184,7 +193,8 @@ impl Replies {
         let (task, roles) = self.access.as_party(requester, id).await?;
         let waits = task.queue.as_ref().map(|record| &record.waits);
         if let Requester::EndUser(user) = requester {
-            // A steering message may become a turn for the same target.
+            // A steering message may become a new turn for the same capability or agent, so the end
+            // user must be allowed to use that target.
             let is_answer = waits.is_some_and(|waits| {
                 waits
                     .text_questions()
@@ -197,26 +207,19 @@ impl Replies {
                 ));
             }
 
-            drop(
-                self.end_user_shares
-                    .admit(
-                        user,
-                        EndUserUsage {
-                            bytes: content.len() as u64,
-                            open_turns: 0,
-                        },
-                    )
-                    .await?,
-            );
+            let usage = EndUserUsage {
+                bytes: content.len() as u64,
+                open_turns: 0,
+            };
+            drop(self.end_user_shares.admit(user, usage).await?);
         }
 
         let user = match requester {
             Requester::Account(principal) | Requester::Forwarded(principal, _) => principal.user,
             Requester::EndUser(_) => None,
         };
-        if !roles.contains(&Role::Client)
-            || task.turn_of().is_none() && task.questions().next().is_none()
-        {
+        let may_answer_or_steer = task.turn_of().is_some() || task.questions().next().is_some();
+        if !roles.contains(&Role::Client) || !may_answer_or_steer {
             return self
                 .notes
                 .add(&task, requester.agent(), user, content)
@@ -225,18 +228,19 @@ impl Replies {
 
         let note = self.notes.new_note(requester.agent(), user, content)?;
         let authority = self.authority_of(requester, &task).await?;
-        let terms = if let Requester::EndUser(user) = requester {
+        let sender_options = if let Requester::EndUser(user) = requester {
             user.terms()?
         } else {
             SenderTerms::default()
         };
 
-        // The turn that the message may become cannot be refused later.
-        terms
-            .tags
-            .iter()
-            .try_for_each(|tags| task.backend_tags().with(tags).check("tags"))?;
-        let event = Event::Message(Box::new(note.clone()), authority, Box::new(terms));
+        // Check the tags now, because a turn that is later created from this message cannot be
+        // rejected.
+        if let Some(tags) = &sender_options.tags {
+            task.backend_tags().with(tags).check("tags")?;
+        }
+
+        let event = Event::Message(Box::new(note.clone()), authority, Box::new(sender_options));
         let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
         self.notes.notify_note(&task, &note).await?;
         Ok(note)

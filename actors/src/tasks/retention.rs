@@ -17,8 +17,8 @@ use crate::ports::store::erasure::DeletedTask;
 use crate::queues::Queues;
 use crate::runtime::pacing::Pacer;
 
-/// Tasks deleted in one transaction. Few, so that no request waits long behind the transaction;
-/// more only if tasks end faster than they are deleted.
+/// The number of tasks that one transaction deletes. The batch is normally small, so that no
+/// request waits long for the transaction. It grows only if tasks end faster than they are deleted.
 const BATCH_MIN: usize = 32;
 const BATCH_MAX: usize = 2_048;
 /// A node on which no task has ended for this long counts as idle.
@@ -28,17 +28,17 @@ pub struct Retention {
     pub(crate) context: Arc<Context>,
     pub(crate) settings: TaskSettings,
     pub(crate) queues: Arc<Queues>,
-    /// Tasks that have ended on this node since the last batch.
+    /// The number of tasks that have ended on this node since the last batch was deleted.
     pub(crate) ended_since_purge: AtomicUsize,
 }
 
 impl Retention {
     pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
         let now = self.context.environment.now();
-        let kept_ms = i64::try_from(self.settings.retention_ms)
+        let retention_ms = i64::try_from(self.settings.retention_ms)
             .ok()
             .filter(|ms| (1..now.unix_ms()).contains(ms));
-        let Some(kept_ms) = kept_ms else {
+        let Some(retention_ms) = retention_ms else {
             return Ok(());
         };
         if !self.context.upgrades.allows(Feature::Waits).await? {
@@ -47,12 +47,13 @@ impl Retention {
 
         self.context.store.index_responses().await?;
         let run = self.context.expiry.begin(Expiry::Tasks);
-        while self.purge_once(now.plus_ms(-kept_ms), stop).await? {}
+        while self.purge_once(now.plus_ms(-retention_ms), stop).await? {}
         run.end();
         Ok(())
     }
 
-    /// Returns whether another pass may find more: a parent is spared until its children are gone.
+    /// Makes one pass over the expired tasks, and returns whether another pass may find more. A
+    /// parent is skipped until its children have been deleted.
     async fn purge_once(
         &self,
         ended_before: Timestamp,
@@ -61,18 +62,19 @@ impl Retention {
         let mut after = (Timestamp::default(), TaskId::from_bytes([0; 16]));
         let mut pacer = Pacer::new(&self.context.environment);
         let mut has_deleted = false;
-        let mut has_spared = false;
+        let mut has_skipped = false;
         self.ended_since_purge.store(0, Ordering::Relaxed);
         let mut busy_until_ms = self.context.environment.monotonic_ms() + IDLE_MS / 10;
         while !stop.is_cancelled() {
-            let ended = self.ended_since_purge.swap(0, Ordering::Relaxed);
+            let ended_count = self.ended_since_purge.swap(0, Ordering::Relaxed);
             let now_ms = self.context.environment.monotonic_ms();
-            let limit = (2 * ended).clamp(BATCH_MIN, BATCH_MAX);
-            if ended > 0 {
+            let limit = (2 * ended_count).clamp(BATCH_MIN, BATCH_MAX);
+            if ended_count > 0 {
                 busy_until_ms = now_ms + IDLE_MS;
             }
 
-            // Pauses serve nobody on an idle node, and a node that falls behind cannot afford them.
+            // Pauses leave the store free for requests. They are not needed on an idle node, and a
+            // node that is falling behind cannot afford them.
             if now_ms > busy_until_ms || limit == BATCH_MAX {
                 pacer.skip_pause();
             }
@@ -86,21 +88,21 @@ impl Retention {
 
             self.notify_deleted(&batch.deleted);
             has_deleted |= !batch.deleted.is_empty();
-            has_spared |= batch.has_spared;
+            has_skipped |= batch.has_spared;
             after = batch.next;
         }
 
-        Ok(has_deleted && has_spared)
+        Ok(has_deleted && has_skipped)
     }
 
-    /// Has every node forget these tasks.
+    /// Tells every node to drop these tasks from memory, and updates the quotas and metrics.
     pub(crate) fn notify_deleted(&self, deleted: &[DeletedTask]) {
         self.queues
             .hints
             .erased(deleted.iter().map(|task| task.id).collect());
-        deleted
-            .iter()
-            .for_each(|task| self.context.quotas.changed(task.owner));
+        for task in deleted {
+            self.context.quotas.changed(task.owner);
+        }
         self.context
             .metrics
             .tasks_deleted

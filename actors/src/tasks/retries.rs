@@ -1,4 +1,5 @@
-//! Retries a failed or cancelled task as a new one, which takes over the steps that have finished.
+//! Retries a failed or cancelled task. The retry is a new task that inherits the finished steps of
+//! the original. A request can set `from` to the first step that should run again.
 
 use std::sync::Arc;
 
@@ -8,10 +9,8 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::{Followers, NewTurn};
 use muster_protocol::conversations::request::{IfBusy, TurnInput};
-use muster_protocol::tasks::record::links::Links;
-
 use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
-
+use muster_protocol::tasks::record::links::Links;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus, cause_of, error_type};
@@ -22,7 +21,6 @@ use super::continuation::Continuation;
 use super::factory::{Created, TaskFactory};
 use super::retry_checks::RetryChecks;
 use super::submitter::Submitter;
-
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::{Submission, Submissions};
@@ -42,35 +40,36 @@ pub struct Retries {
 }
 
 impl Retries {
-    /// Resubmits a task with the same content and terms. A turn's retry is a new branch beside it.
+    /// Submits a task again with the same content and options. The retry of a conversation turn
+    /// becomes a new branch of the conversation.
     ///
-    /// Without `from`, a task that already has a retry gets no second one, which would repeat that
-    /// retry's steps. The call returns the existing retry, or retries that one if it has failed
-    /// too.
+    /// Without `from`, a task that already has a retry does not get a second one, because that
+    /// would repeat the first retry's steps. The call returns the existing retry instead, or
+    /// retries that retry if it has failed too.
     ///
     /// # Errors
-    /// The task has another status, or `from` does not fit its steps; otherwise as for
-    /// `Submitter::create`.
+    /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
+    /// steps, or for the same reasons as `Submitter::create`.
     pub async fn retry(
         &self,
         client: &Agent,
-        old: Task,
+        original: Task,
         request: &RetryRequest,
         key: Option<RequestHash>,
     ) -> Result<Created, Refusal> {
-        if !may_be_retried(&old) {
+        if !may_be_retried(&original) {
             return Err(Refusal::wrong_status(
                 ErrorCode::TaskNotActive,
-                old.status.as_str(),
+                original.status.as_str(),
             ));
         }
 
         if request.from.is_some() {
-            return Box::pin(self.create(client, old, request, key)).await;
+            return Box::pin(self.create(client, original, request, key)).await;
         }
 
-        let requested = old.id;
-        let newest = self.current_retry(old).await?;
+        let requested_id = original.id;
+        let newest = self.current_retry(original).await?;
         let id = newest.id;
         if !may_be_retried(&newest) {
             return Ok(Created {
@@ -79,13 +78,13 @@ impl Retries {
             });
         }
 
-        // Simultaneous requests share this key, so the store accepts one of them. Older nodes use
-        // it for bulk retries.
+        // Concurrent requests share this key, so the store accepts only one of them. Older nodes
+        // use the same key for bulk retries, which explains its prefix.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
-            // With `from`, a retry of the requested task would repeat the steps that its retries
-            // have completed.
-            if id != requested && refusal.field.as_deref() == Some("from") {
+            // The error advises the client to set `from`. Doing that on the requested task would
+            // repeat the steps that its retries have completed, so name the newest retry.
+            if id != requested_id && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
                         "{text}. Your task was already retried as {id}, so send further retry requests to \
@@ -97,7 +96,7 @@ impl Retries {
         })
     }
 
-    /// The task's newest retry, or the task itself if it has none.
+    /// Returns the task's newest retry, or the task itself if it has none.
     async fn current_retry(&self, task: Task) -> Result<Task, Refusal> {
         let Some(id) = self.context.store.current_retry(task.id).await? else {
             return Ok(task);
@@ -120,19 +119,19 @@ impl Retries {
     async fn create(
         &self,
         client: &Agent,
-        old: Task,
+        original: Task,
         request: &RetryRequest,
         key: Option<RequestHash>,
     ) -> Result<Created, Refusal> {
-        let record = old
+        let record = original
             .queue
             .clone()
-            .unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
-        Box::pin(self.checks.check_task(&old)).await?;
-        let parent = self.checks.parent_to_join(&old).await?;
-        let named = match record.terms.policy.is_named.then_some(old.provider) {
+            .unwrap_or_else(|| QueueRecord::named(original.provider, original.created_at, None));
+        Box::pin(self.checks.check_task(&original)).await?;
+        let parent = self.checks.parent_to_join(&original).await?;
+        let named_provider = match record.terms.policy.is_named.then_some(original.provider) {
             Some(provider)
-                if provider == client.id && (parent.is_some() || old.cleanup().is_some()) =>
+                if provider == client.id && (parent.is_some() || original.cleanup().is_some()) =>
             {
                 Some(client.clone())
             }
@@ -145,7 +144,7 @@ impl Retries {
 
         let payment = self
             .admission
-            .payment_to(named.as_ref(), client, &old.payment_request())
+            .payment_to(named_provider.as_ref(), client, &original.payment_request())
             .await?;
         let payment = Payment {
             request: key,
@@ -157,20 +156,22 @@ impl Retries {
         let mut task = Task {
             client: client.id,
             client_owner: client.owner,
-            provider: named.as_ref().map_or(NOBODY, |named| named.id),
+            provider: named_provider
+                .as_ref()
+                .map_or(NOBODY, |named_provider| named_provider.id),
             payment,
             hiring: None,
-            ..old.clone().retry(id, now)
+            ..original.clone().retry(id, now)
         };
 
-        let mut record = record.for_retry(old.id, old.created_at, now);
+        let mut record = record.for_retry(original.id, original.created_at, now);
         if parent.is_some() {
             record.terms.budget = record
                 .terms
                 .budget
                 .take()
-                .or(self.renewed_budget(&old).await?);
-        } else if old.parent().is_some() {
+                .or(self.renewed_budget(&original).await?);
+        } else if original.parent().is_some() {
             record.links = Links {
                 has_message: record.links.has_message,
                 ..Links::default()
@@ -178,26 +179,28 @@ impl Retries {
         }
 
         self.factory.set_terms(&mut task, record).await?;
-        named
-            .iter()
-            .try_for_each(|named| self.admission.require_price(named, &task))?;
-        let (submission, copied_bytes) = self.continuation.prepare(task, &old, request).await?;
+        if let Some(named_provider) = &named_provider {
+            self.admission.require_price(named_provider, &task)?;
+        }
+
+        let (submission, copied_bytes) =
+            self.continuation.prepare(task, &original, request).await?;
         if request.from.is_some() {
             Box::pin(
                 self.checks
-                    .check_callback_urls(&old, submission.inheritance.as_deref()),
+                    .check_callback_urls(&original, submission.inheritance.as_deref()),
             )
             .await?;
         }
 
-        let retry = match (old.turn_of(), parent) {
-            (Some(_), _) => Box::pin(self.submit_as_branch(submission, &old)).await?,
+        let retry = match (original.turn_of(), parent) {
+            (Some(_), _) => Box::pin(self.submit_as_branch(submission, &original)).await?,
             (None, Some(parent)) => Box::pin(self.submit_as_child(submission, parent)).await?,
             (None, None) => self.submitter.submit(submission).await?,
         };
 
-        // Admitting the retry may count the owner's rows, which replaces any estimate that was
-        // added before.
+        // Add the copied bytes last. Admitting the retry may recount the owner's rows, which would
+        // discard an estimate that was added earlier.
         self.context.quotas.add(retry.client_owner, copied_bytes);
         Ok(Created {
             existed: retry.id != id,
@@ -205,28 +208,43 @@ impl Retries {
         })
     }
 
-    /// A child's retry shares its tree's budget. If that budget has stopped the child and can no
-    /// longer be raised, the retry gets the same amounts anew, as the retry of a root does.
-    async fn renewed_budget(&self, old: &Task) -> Result<Option<Budget>, Refusal> {
-        let was_stopped = old
+    /// Returns a fresh budget for a retried child, if it needs one. The retry normally shares the
+    /// budget of its ancestor. If that budget stopped the child, and can no longer be raised
+    /// because the ancestor has ended, the retry gets its own budget with the same amounts.
+    async fn renewed_budget(&self, original: &Task) -> Result<Option<Budget>, Refusal> {
+        let was_stopped = original
             .error
             .as_ref()
             .and_then(|error| error_type(&cause_of(error)))
             .is_some_and(|kind| kind == BUDGET_SPENT);
-        let Some(above) = old
-            .budget_root()
-            .filter(|root| was_stopped && *root != old.id)
+        if !was_stopped {
+            return Ok(None);
+        }
+        let Some(budget_task_id) = original.budget_root().filter(|root| *root != original.id)
         else {
             return Ok(None);
         };
 
-        let above = self.context.store.task_without_input(above).await?;
-        let Some((budget, waits)) = above.budget().filter(|_| above.status.is_final()) else {
+        let budget_task = self
+            .context
+            .store
+            .task_without_input(budget_task_id)
+            .await?;
+        if !budget_task.status.is_final() {
+            return Ok(None);
+        }
+        let Some((budget, waits)) = budget_task.budget() else {
             return Ok(None);
         };
 
-        // A rule's budget gives the same error.
-        let used = self.context.store.task_usage(above.id, true).await?.tree;
+        // A rule's spending limit causes the same error, so check that this budget really is used
+        // up.
+        let used = self
+            .context
+            .store
+            .task_usage(budget_task.id, true)
+            .await?
+            .tree;
         Ok(budget.is_spent(&used, waits).then(|| budget.clone()))
     }
 
@@ -236,12 +254,11 @@ impl Retries {
         parent: TaskId,
     ) -> Result<Task, Refusal> {
         self.admission.admit(&submission.task).await?;
-        match (
-            self.submissions
-                .submit_retried_child(parent, &submission)
-                .await,
-            submission.task.payment.request,
-        ) {
+        let result = self
+            .submissions
+            .submit_retried_child(parent, &submission)
+            .await;
+        match (result, submission.task.payment.request) {
             (Err(refusal), Some(key)) if refusal.code == ErrorCode::IdempotencyMismatch => {
                 Ok(self.context.store.task_of_request(key).await?)
             }
@@ -249,8 +266,12 @@ impl Retries {
         }
     }
 
-    async fn submit_as_branch(&self, submission: Submission, old: &Task) -> Result<Task, Refusal> {
-        let links = old
+    async fn submit_as_branch(
+        &self,
+        submission: Submission,
+        original: &Task,
+    ) -> Result<Task, Refusal> {
+        let links = original
             .queue
             .as_ref()
             .map(|record| &record.links)
@@ -263,7 +284,8 @@ impl Retries {
             .await?
             .ok_or(ErrorCode::NotFound)?;
         self.admission.admit(&submission.task).await?;
-        // A turn's key is kept with its conversation.
+
+        // A turn's idempotency key is stored with its conversation instead of its payment.
         let key = submission
             .task
             .payment
@@ -277,28 +299,31 @@ impl Retries {
             payment,
             ..Task::clone(&submission.task)
         });
+
         let followers = match conversation.head {
             Some(head) => self
                 .context
                 .store
-                .first_follower(old.id, head)
+                .first_follower(original.id, head)
                 .await?
                 .map(|first| Followers { first, head }),
             None => None,
         };
+
         let turn = NewTurn {
             previous: Some(links.previous),
             followers,
-            has_context: TurnInput::of_task(old).context.is_some(),
+            has_context: TurnInput::of_task(original).context.is_some(),
             key,
-            message_id: self.context.store.message_id_of_turn(old.id).await?,
+            message_id: self.context.store.message_id_of_turn(original.id).await?,
             ..NewTurn::new(
                 Submission { task, ..submission }.job(),
                 conversation,
                 IfBusy::Reject,
             )
         };
-        let (placed, added) = self.submissions.submit_turn(turn).await.map_err(|mut refusal| {
+
+        let (placement, added_task) = self.submissions.submit_turn(turn).await.map_err(|mut refusal| {
             if refusal.code == ErrorCode::ConversationBusy {
                 refusal.message.get_or_insert(
                     "another turn is open in this conversation. Retry after that turn has ended, or stop the conversation first".into(),
@@ -307,9 +332,9 @@ impl Retries {
             refusal
         })?;
 
-        match placed.repeated() {
+        match placement.repeated() {
             Some(earlier) => Ok(self.context.store.task(earlier).await?),
-            None => Ok(Arc::unwrap_or_clone(added.ok_or(ErrorCode::Internal)?)),
+            None => Ok(Arc::unwrap_or_clone(added_task.ok_or(ErrorCode::Internal)?)),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Refuses the retries that could not continue their task correctly. Each refusal says what to do
-//! instead.
+//! Rejects the retries that could not continue their task correctly. Each error says what the
+//! client can do instead.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ pub struct RetryChecks {
 }
 
 impl RetryChecks {
-    /// Refuses a retry that would bring erased content back, or would run a child twice at the same
-    /// time.
-    pub(super) async fn check_task(&self, old: &Task) -> Result<(), Refusal> {
-        let refused = |message: String| Err(Refusal::saying(ErrorCode::TaskNotActive, message));
-        let Some(record) = &old.queue else {
+    /// Rejects a retry that would restore erased content, or would run the same child twice at the
+    /// same time.
+    pub(super) async fn check_task(&self, original: &Task) -> Result<(), Refusal> {
+        let reject = |message: String| Err(Refusal::saying(ErrorCode::TaskNotActive, message));
+        let Some(record) = &original.queue else {
             return Ok(());
         };
 
         if record.is_erased {
-            return refused(
+            return reject(
                 "the task was erased with its conversation. Send a new message instead".into(),
             );
         }
@@ -37,7 +37,7 @@ impl RetryChecks {
             if let Some(retry) = self.context.store.current_retry(*ancestor).await?
                 && self.is_open(retry).await?
             {
-                return refused(format!(
+                return reject(format!(
                     "an ancestor of this task is being retried as {retry}. Wait for that retry to end \
                      before you retry this task"
                 ));
@@ -47,10 +47,10 @@ impl RetryChecks {
         if let Some(child) = self
             .context
             .store
-            .separately_retried_descendant(old.id)
+            .separately_retried_descendant(original.id)
             .await?
         {
-            return refused(format!(
+            return reject(format!(
                 "a child of this task is already being retried. Wait for the task {child} to end, or cancel \
                  it"
             ));
@@ -59,9 +59,12 @@ impl RetryChecks {
         Ok(())
     }
 
-    /// The parent under which a child's retry runs. A worker of another owner gets a task of its
-    /// own instead, unless it holds or has completed that parent. It could otherwise ask questions
-    /// in the tree, and block its retry, long after it has left.
+    /// Returns the parent under which the retry of a child runs, or `None` if the retry becomes a
+    /// top-level task.
+    ///
+    /// If the child's client has a different owner than the root's client, the retry joins the tree
+    /// only if that client is running the parent or has completed it. Otherwise, a worker that left
+    /// the tree long ago could still ask questions in the tree, and block retries of the tree.
     pub(super) async fn parent_to_join(&self, child: &Task) -> Result<Option<TaskId>, Refusal> {
         let Some((root, parent)) = child.root().zip(child.parent()) else {
             return Ok(None);
@@ -71,18 +74,18 @@ impl RetryChecks {
         let root = store.task_without_input(root).await?;
         let parent = store.task_without_input(parent).await?;
         let has_same_owner = child.client == root.client
-            || child.client_owner.is_some() && child.client_owner == root.client_owner;
-        let is_worker = parent.provider == child.client
+            || (child.client_owner.is_some() && child.client_owner == root.client_owner);
+        let is_parent_worker = parent.provider == child.client
             && matches!(
                 parent.status,
                 TaskStatus::InProgress | TaskStatus::Completed
             );
 
-        if has_same_owner || is_worker {
+        if has_same_owner || is_parent_worker {
             return Ok(Some(parent.id));
         }
 
-        // A task outside the tree would outlast the conversation's deletion.
+        // A top-level task would not be erased when the conversation is deleted.
         if child
             .queue
             .as_ref()
@@ -101,33 +104,43 @@ impl RetryChecks {
         Ok(stored.is_some_and(|task| !task.status.is_final()))
     }
 
-    /// A callback URL reaches one task, so two open lines of work cannot both keep the step that
-    /// has fetched it. That step may be in a descendant, which can outlast a retry that has
-    /// completed.
+    /// Rejects a retry that would share a callback URL with an earlier retry that is still open. A
+    /// callback URL reaches only one task, so two open retries cannot both inherit the step that
+    /// fetched the URL. That step may be in a descendant, which can still be open after the earlier
+    /// retry has completed.
     pub(super) async fn check_callback_urls(
         &self,
-        old: &Task,
+        original: &Task,
         inheritance: Option<&Inheritance>,
     ) -> Result<(), Refusal> {
         let store = &self.context.store;
-        let Some((inheritance, earlier)) = inheritance.zip(store.current_retry(old.id).await?)
+        let Some((inheritance, earlier_retry)) =
+            inheritance.zip(store.current_retry(original.id).await?)
         else {
             return Ok(());
         };
 
-        let open = if self.is_open(earlier).await? {
-            Some(earlier)
+        let open_task = if self.is_open(earlier_retry).await? {
+            Some(earlier_retry)
         } else {
-            if_found(store.open_descendants(earlier, 1).await)?
+            if_found(store.open_descendants(earlier_retry, 1).await)?
                 .unwrap_or_default()
                 .pop()
         };
-        let Some(open) = open else { return Ok(()) };
-        let mut kept = store.step_outlines(old.id).await?;
-        kept.retain(|record| !inheritance.dropped.contains(&record.number));
-        if open == earlier && has_url(&kept) || self.continues_child_with_url(old.id, kept).await? {
+        let Some(open_task) = open_task else {
+            return Ok(());
+        };
+
+        let mut inherited_records = store.step_outlines(original.id).await?;
+        inherited_records.retain(|record| !inheritance.dropped.contains(&record.number));
+        let inherits_url_in_use = open_task == earlier_retry && has_url(&inherited_records);
+        if inherits_url_in_use
+            || self
+                .continues_child_with_url(original.id, inherited_records)
+                .await?
+        {
             let message = format!(
-                "this retry would reuse a callback URL that the task {open} is still using. Cancel that \
+                "this retry would reuse a callback URL that the task {open_task} is still using. Cancel that \
                  task first. Alternatively, set `from` to 0 to start over with a new URL"
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
@@ -136,8 +149,8 @@ impl RetryChecks {
         Ok(())
     }
 
-    /// Whether these records of a task lead to an unfinished descendant that has fetched a callback
-    /// URL.
+    /// Returns whether these step records of a task lead to an unfinished descendant that has
+    /// fetched a callback URL.
     async fn continues_child_with_url(
         &self,
         task: TaskId,

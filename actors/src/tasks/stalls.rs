@@ -1,9 +1,10 @@
-//! Stalled tasks: notifies those waiting for a task when its provider has been gone for long, and
-//! when it returns.
+//! Detects stalled tasks. A task is stalled if its provider (the agent that should run it) has been
+//! offline for a long time. The task's client is notified when the task stalls, and again when the
+//! provider returns.
 //!
-//! The first node that is not draining does this, and records it in the store so that it happens
-//! once. A provider that is offline but sends chunks counts as working. The task itself is left
-//! alone: what to do is its client's decision.
+//! Only the first node that is not draining runs these checks. It records each stall in the store,
+//! so that the stall is reported once. A provider that is offline but still sends chunks counts as
+//! working. The task itself is not changed, because its client decides what to do.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,17 +23,19 @@ use crate::ports::store::{StoreResult, UnattendedTask};
 use crate::presence::Presence;
 use crate::presence::online::Online;
 
-/// Tasks per page; the next check continues after them.
+/// The number of tasks in one page. The next check continues after the last page that was read.
 const TASKS_AT_ONCE: usize = 1_000;
-/// Pages per check while all their providers are present; such pages need no further queries.
+/// The maximum number of pages in one check. A check reads another page only if all providers on
+/// the previous page were present, because such a page needs no further queries.
 const PARTS_MAX: usize = 10;
-/// Tasks watched at once; others wait until these have been reported.
+/// The maximum number of tasks that are watched at once. Other tasks wait until these have been
+/// reported.
 const WATCHED_MAX: usize = 100_000;
 /// An offline provider may still be working over REST, so a stall is confirmed only after no chunk
 /// has arrived for `provider_absent_ms` divided by this.
 const CONFIRMED_AFTER: u64 = 10;
 
-/// Stall detection and its state between rounds.
+/// Detects stalled tasks, and keeps the state of the detection between checks.
 pub struct Stalls {
     context: Arc<Context>,
     presence: Arc<Presence>,
@@ -44,14 +47,16 @@ pub struct Stalls {
 
 #[derive(Default)]
 struct Places {
-    /// Pagination cursors of the previous rounds.
+    /// The pagination cursor for the open tasks whose providers may be absent.
     alone_after: Option<TaskId>,
+    /// The pagination cursor for the stalls that are recorded in the store.
     noted_after: Option<TaskId>,
     watched: StallWatch,
 }
 
-/// Tasks whose providers are absent. An entry stays until a full pass over the open tasks no longer
-/// finds it, however long that takes.
+/// The tasks whose providers are absent, but whose stalls are not confirmed yet. An entry stays
+/// until a round (a full pass over the open tasks) no longer finds the task, however long the round
+/// takes.
 #[derive(Default)]
 struct StallWatch {
     tasks: HashMap<TaskId, LastOutput>,
@@ -68,35 +73,38 @@ struct LastOutput {
 }
 
 impl StallWatch {
-    /// Whether a task has had no new chunk for `for_ms`; if so, stops watching it.
-    fn is_quiet(&mut self, task: TaskId, chunks: u64, now_ms: u64, for_ms: u64) -> bool {
+    /// Records a task's chunk count, and returns whether the task has had no new chunk for
+    /// `quiet_ms`. If so, the task is no longer watched.
+    fn is_quiet(&mut self, task: TaskId, chunks: u64, now_ms: u64, quiet_ms: u64) -> bool {
         let round = self.round;
         if self.tasks.len() >= WATCHED_MAX && !self.tasks.contains_key(&task) {
             return false;
         }
 
-        let known = self.tasks.entry(task).or_insert(LastOutput {
+        let last_output = self.tasks.entry(task).or_insert(LastOutput {
             chunks,
             since_ms: now_ms,
             round,
         });
-        if known.chunks != chunks {
-            known.chunks = chunks;
-            known.since_ms = now_ms;
+        if last_output.chunks != chunks {
+            last_output.chunks = chunks;
+            last_output.since_ms = now_ms;
         }
 
-        known.round = round;
-        let is_quiet = now_ms.saturating_sub(known.since_ms) >= for_ms;
+        last_output.round = round;
+        let is_quiet = now_ms.saturating_sub(last_output.since_ms) >= quiet_ms;
         if is_quiet {
             self.tasks.remove(&task);
         }
         is_quiet
     }
 
-    /// Ends a full pass. Tasks it did not see have ended, or their providers are back.
+    /// Ends a round, and forgets the tasks that it did not see. Those tasks have ended, or their
+    /// providers are back.
     fn end_round(&mut self) {
         let round = self.round;
-        self.tasks.retain(|_, quiet| quiet.round == round);
+        self.tasks
+            .retain(|_, last_output| last_output.round == round);
         self.round += 1;
     }
 }
@@ -135,7 +143,7 @@ impl Stalls {
             return Ok(());
         }
 
-        let before = self
+        let absent_since = self
             .context
             .environment
             .now()
@@ -143,47 +151,51 @@ impl Stalls {
 
         for _ in 0..PARTS_MAX {
             let after = self.places.lock().alone_after;
-            let found = self
+            let page = self
                 .context
                 .store
-                .tasks_left_alone(before, after, TASKS_AT_ONCE)
+                .tasks_left_alone(absent_since, after, TASKS_AT_ONCE)
                 .await?;
-            let next = next(&found);
-            let mut is_any_gone = false;
+            let next_cursor = next(&page);
+            let mut is_any_provider_absent = false;
 
-            for alone in found {
-                // The store records a disconnect only some seconds later.
-                let went_lately = self
+            for unattended in page {
+                // The store learns of a disconnection only some seconds later, so check this node's
+                // own information too.
+                let left_recently = self
                     .online
-                    .gone_for_ms(alone.provider)
+                    .gone_for_ms(unattended.provider)
                     .is_some_and(|gone_ms| gone_ms < absent_ms);
-                if went_lately || self.is_here(&alone) {
-                    self.places.lock().watched.tasks.remove(&alone.task);
+                if left_recently || self.is_here(&unattended) {
+                    self.places.lock().watched.tasks.remove(&unattended.task);
                     continue;
                 }
 
-                is_any_gone = true;
-                let chunks = self.chunks(alone.task).await?;
+                is_any_provider_absent = true;
+                let chunks = self.chunks(unattended.task).await?;
                 let now_ms = self.context.environment.monotonic_ms();
-                let for_ms = absent_ms / CONFIRMED_AFTER;
-                let is_quiet = self
-                    .places
-                    .lock()
-                    .watched
-                    .is_quiet(alone.task, chunks, now_ms, for_ms);
+                let quiet_ms = absent_ms / CONFIRMED_AFTER;
+                let is_quiet =
+                    self.places
+                        .lock()
+                        .watched
+                        .is_quiet(unattended.task, chunks, now_ms, quiet_ms);
                 if is_quiet {
-                    self.tell_stalled(UnattendedTask { chunks, ..alone })
-                        .await?;
+                    self.tell_stalled(UnattendedTask {
+                        chunks,
+                        ..unattended
+                    })
+                    .await?;
                 }
             }
 
-            let mut places = self.places.lock();
-            places.alone_after = next;
-            if next.is_none() {
-                places.watched.end_round();
+            let mut scan_state = self.places.lock();
+            scan_state.alone_after = next_cursor;
+            if next_cursor.is_none() {
+                scan_state.watched.end_round();
             }
 
-            if next.is_none() || is_any_gone {
+            if next_cursor.is_none() || is_any_provider_absent {
                 break;
             }
         }
@@ -191,35 +203,35 @@ impl Stalls {
         Ok(())
     }
 
-    async fn tell_stalled(&self, alone: UnattendedTask) -> StoreResult<()> {
-        let noted = self
+    async fn tell_stalled(&self, unattended: UnattendedTask) -> StoreResult<()> {
+        let stalled_task = self
             .context
             .store
-            .note_stall(alone, self.context.environment.now())
+            .note_stall(unattended, self.context.environment.now())
             .await?;
-        if let Some(task) = noted {
-            self.tell(event::TASK_STALLED, &task, alone.since);
-            self.notices.stalled(task.id, Some(alone.since));
+        if let Some(task) = stalled_task {
+            self.tell(event::TASK_STALLED, &task, unattended.since);
+            self.notices.stalled(task.id, Some(unattended.since));
         }
         Ok(())
     }
 
-    /// Resumes stalled tasks whose providers have returned or sent more chunks.
+    /// Ends the recorded stalls whose providers have returned or have sent more chunks.
     async fn look_at_noted(&self) -> StoreResult<()> {
         let after = self.places.lock().noted_after;
-        let noted = self.context.store.stalls(after, TASKS_AT_ONCE).await?;
-        self.places.lock().noted_after = next(&noted);
-        for stall in noted {
+        let stalls = self.context.store.stalls(after, TASKS_AT_ONCE).await?;
+        self.places.lock().noted_after = next(&stalls);
+        for stall in stalls {
             if !self.is_here(&stall) && self.chunks(stall.task).await? == stall.chunks {
                 continue;
             }
 
-            let ended = self
+            let resumed_task = self
                 .context
                 .store
                 .end_stall(stall.task, self.context.environment.now())
                 .await?;
-            if let Some(task) = ended {
+            if let Some(task) = resumed_task {
                 self.tell(event::TASK_RESUMED, &task, stall.since);
                 self.notices.stalled(task.id, None);
             }
@@ -228,41 +240,44 @@ impl Stalls {
         Ok(())
     }
 
-    /// Whether the provider is online or has joined the task's channel, where it may work silently
-    /// for long.
-    fn is_here(&self, alone: &UnattendedTask) -> bool {
-        self.online.contains(alone.provider) || self.task_channels.has_provider(alone.task)
+    /// Returns whether the provider is online or has joined the task's channel. A provider on the
+    /// channel may work for a long time without sending anything.
+    fn is_here(&self, unattended: &UnattendedTask) -> bool {
+        self.online.contains(unattended.provider)
+            || self.task_channels.has_provider(unattended.task)
     }
 
-    /// Total chunks that the provider has sent on the task's stream and channel.
+    /// Returns the total number of chunks that the provider has sent on the task's stream and
+    /// channel.
     async fn chunks(&self, task: TaskId) -> StoreResult<u64> {
         let stream = self.context.store.stream_head(task, 0, 0).await?;
         let channel = self.context.store.task_channel(task).await?;
         Ok(stream.last_seq + channel.output.chunks)
     }
 
-    /// Notifies the client, on its own topic and on the task's channel, and the client's owner.
+    /// Publishes an event on the task's channel, on the client's topic and on the topic of the
+    /// client's owner.
     fn tell(&self, event: &'static str, task: &Task, since: Timestamp) {
-        let told = stall_payload(task, since);
+        let payload = stall_payload(task, since);
         self.task_channels
-            .relay(task.id, Side::Client, event, told.clone());
+            .relay(task.id, Side::Client, event, payload.clone());
         self.context
             .pubsub
-            .publish(&agent_topic(task.client), event, told.clone());
+            .publish(&agent_topic(task.client), event, payload.clone());
         if let Some(owner) = task.client_owner {
             self.context
                 .pubsub
-                .publish(&hirer_topic(owner), event, told);
+                .publish(&hirer_topic(owner), event, payload);
         }
     }
 }
 
-/// The cursor for the next page, or `None` to start over after the last.
-fn next(found: &[UnattendedTask]) -> Option<TaskId> {
-    found
-        .last()
-        .filter(|_| found.len() == TASKS_AT_ONCE)
-        .map(|last| last.task)
+/// Returns the cursor for the next page, or `None` if this was the last page.
+fn next(page: &[UnattendedTask]) -> Option<TaskId> {
+    if page.len() != TASKS_AT_ONCE {
+        return None;
+    }
+    page.last().map(|last| last.task)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Shows a task's steps, their results and its handler's log, each to those who may see it.
+//! Reads a task's steps, their results and the log of the task's handler, and hides the parts that
+//! the caller may not see.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// The steps, and how many the task has in all. An error that the handler has dealt with is as
-    /// private as a result.
+    /// Returns the selected steps, and the task's total number of steps. If the handler has
+    /// recovered from a step's error, that error is hidden from callers who may not see results.
     pub async fn list(
         &self,
         task: &Task,
@@ -37,10 +38,11 @@ impl Steps {
         let now = self.context.environment.now();
         let is_private =
             |record: &StepRecord| record.error.is_some() && record.status != StepStatus::Failed;
-        let hides = steps.iter().any(|(record, _)| is_private(record))
+        let must_hide_errors = steps.iter().any(|(record, _)| is_private(record))
             && !self.access.may_see_results(task, inspector).await?;
+
         let view = |(mut record, child): (StepRecord, Option<EndedWait>)| {
-            if hides && is_private(&record) {
+            if must_hide_errors && is_private(&record) {
                 record.error = None;
             }
 
@@ -56,6 +58,7 @@ impl Steps {
             });
             StepView::of(record, child.or(answer), task.ended_at, now)
         };
+
         Ok((steps.into_iter().map(view).collect(), total))
     }
 
@@ -69,43 +72,47 @@ impl Steps {
         let (mut steps, _) = self
             .list(task, StepSelection::From { number, limit: 1 }, inspector)
             .await?;
-        let step = steps
-            .pop()
-            .filter(|_| record.kind != StepKind::Handler)
-            .ok_or(ErrorCode::NotFound)?;
+        if record.kind == StepKind::Handler {
+            return Err(ErrorCode::NotFound.into());
+        }
+        let step = steps.pop().ok_or(ErrorCode::NotFound)?;
 
         let result_hidden = !self.access.may_see_results(task, inspector).await?;
         let logs = self.log_lines(task.id, Some(record.key), inspector).await?;
         Ok(StepDetail {
             step,
-            result: record.result.filter(|_| !result_hidden),
+            result: if result_hidden { None } else { record.result },
             result_hidden,
             logs,
         })
     }
 
-    /// The lines that the inspector's own workers have written; with a key, only in that step.
+    /// Returns the log lines that were written by workers for which the caller can act. If `key` is
+    /// set, returns only the lines of that step.
     pub async fn log_lines(
         &self,
         task: TaskId,
         key: Option<String>,
         inspector: Inspector,
     ) -> StoreResult<Vec<LogLine>> {
-        let mut is_own: HashMap<AgentId, bool> = HashMap::new();
+        let mut visibility_by_agent: HashMap<AgentId, bool> = HashMap::new();
         let mut lines = Vec::new();
         for (agent, line) in self.context.store.log_lines(task, key).await? {
-            let may_see = match is_own.get(&agent) {
-                Some(known) => *known,
+            let may_see = match visibility_by_agent.get(&agent) {
+                Some(cached) => *cached,
                 None => self.access.speaks_for(inspector, agent).await?,
             };
-            is_own.insert(agent, may_see);
-            lines.extend(may_see.then_some(line));
+            visibility_by_agent.insert(agent, may_see);
+            if may_see {
+                lines.push(line);
+            }
         }
 
         Ok(lines)
     }
 
-    /// The children that cannot start, for the task's present worker.
+    /// Returns the task's children that cannot start yet. Only the task's current worker may call
+    /// this.
     pub async fn queued_children(
         &self,
         task: &Task,
@@ -117,7 +124,8 @@ impl Steps {
         Ok(self.context.store.queued_children(task.id).await?)
     }
 
-    /// A page of whole records, for the task's present worker, and for whoever may replay it.
+    /// Returns a page of complete step records. The caller must be the task's current worker, or be
+    /// allowed to replay the task.
     pub async fn records(
         &self,
         task: &Task,

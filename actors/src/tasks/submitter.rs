@@ -29,8 +29,10 @@ impl Submitter {
     /// Creates a task for a client agent.
     ///
     /// # Errors
-    /// A field is invalid; the provider is unknown, inactive, or blocks or is blocked by the
-    /// client; the price exceeds the client's maximum or balance.
+    /// Fails if:
+    /// * A field is invalid.
+    /// * The provider is unknown or inactive, or either agent has blocked the other.
+    /// * The price exceeds the client's maximum or balance.
     pub async fn create(
         &self,
         client: &Agent,
@@ -40,16 +42,17 @@ impl Submitter {
         if let Some(parent) = request.parent_task_id {
             return Box::pin(self.children.create(client, parent, request, key)).await;
         }
-        let new = self.factory.build(client, request, key, None).await?;
-        let id = new.id;
-        let task = self.submit(new.into()).await?;
+
+        let new_task = self.factory.build(client, request, key, None).await?;
+        let id = new_task.id;
+        let task = self.submit(new_task.into()).await?;
         Ok(Created {
             existed: task.id != id,
             task,
         })
     }
 
-    /// Like [`Self::create`], for doors that have an idempotency key as text.
+    /// Like [`Self::create`], for protocol endpoints that receive the idempotency key as text.
     pub async fn create_with_key(
         &self,
         client: &Agent,
@@ -68,8 +71,8 @@ impl Submitter {
         self.create(client, request, key).await
     }
 
-    /// Stores and announces a new task. Returns it as it was created, even if a worker has claimed
-    /// it since.
+    /// Stores and announces a new task. Returns the task as it was created, even if a worker has
+    /// claimed it since.
     pub(crate) async fn submit(&self, submission: Submission) -> Result<Task, Refusal> {
         let task = submission.task.clone();
         self.admission.admit(&task).await?;
@@ -94,7 +97,8 @@ impl Submitter {
         Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(task)))
     }
 
-    /// If storing failed because an earlier try of the same request has created a task: that task.
+    /// Interprets the result of storing a task. If that failed because an earlier request had the
+    /// same idempotency key, returns the earlier request's task.
     pub(crate) async fn created_earlier(
         &self,
         task: &Task,

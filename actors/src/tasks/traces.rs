@@ -1,10 +1,11 @@
 //! Passes a caller's trace on to a task, and exports the task's spans.
 //!
-//! The node that ends a task makes all its spans from the timeline. No node thus keeps a span open,
-//! and a task that has waited for days or moved between nodes is traced whole.
+//! The node that ends a task builds all of the task's spans from its timeline. No node has to keep
+//! a span open, so the trace is complete even if the task has waited for days or moved between
+//! nodes.
 //!
-//! A request's `traceparent` travels in its `Span` to the one place that builds tasks, so protocol
-//! endpoints need no code for it.
+//! A request's `traceparent` header is carried in the current `Span` to the code that builds tasks,
+//! so protocol endpoints need no tracing code.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,12 +23,12 @@ use crate::ports::store::{StepSelection, StoreResult};
 use crate::ports::traces::{EndedTask, TraceExporter};
 use crate::runtime::span::Span;
 
-/// Tasks whose timelines are still to be read. Further ones are not traced.
+/// The maximum number of ended tasks that wait for export. Further tasks are not traced.
 const ENDED_MAX: usize = 20_000;
-/// A task's newest steps that get a span. More would overflow the exporter's queue.
+/// The maximum number of a task's steps that get a span. More would overflow the exporter's queue.
 const STEPS_MAX: usize = 500;
 
-/// A step's error without its message, which may hold the task's content.
+/// A step's error without its message, which may contain the task's content.
 #[derive(Serialize, Deserialize)]
 struct ErrorType {
     r#type: String,
@@ -37,11 +38,12 @@ pub struct Traces {
     context: Arc<Context>,
     pub exporter: OnceLock<Arc<dyn TraceExporter>>,
     ended: Mutex<Vec<EndedTask>>,
-    /// The tasks that an export has taken. A drain's last export waits for the periodic one, or
-    /// takes over what it left.
+    /// The tasks that the current export is working on. The lock makes the final export at shutdown
+    /// wait for a periodic export, and continue with any tasks that the periodic export left.
     exporting: tokio::sync::Mutex<Vec<EndedTask>>,
 }
 
+/// Returns the trace context of the request that created the task, if that request had one.
 fn caller_of(task: &Task) -> Option<TraceParent> {
     TraceParent::of_metadata(task.metadata.as_ref())
         .filter(|parent| parent.span != span_id(task.id, 0))
@@ -57,7 +59,7 @@ impl Traces {
         })
     }
 
-    /// The task's own span, if spans are exported.
+    /// Returns the context of the task's own span, if an exporter is configured.
     fn own_span(&self, task: &Task) -> Option<TraceParent> {
         let exporter = self.exporter.get()?;
         let caller = caller_of(task);
@@ -69,15 +71,16 @@ impl Traces {
         })
     }
 
-    /// Gives a new task the trace of the request that creates it, or else one of its own.
+    /// Puts a new task into the trace of the request that creates it, or else starts a new trace.
     pub(super) fn begin(&self, task: &mut Task) {
         if let Some(parent) = Span::current().trace().or_else(|| self.own_span(task)) {
             parent.add_to(&mut task.metadata);
         }
     }
 
-    /// The span in which to create a task's child. Its worker's request may be in an unrelated
-    /// trace, as a proxy's.
+    /// Returns the span in which to create a child of `parent`. The child must join the parent's
+    /// trace even if the worker's request belongs to an unrelated trace, such as one that a proxy
+    /// started.
     pub(super) fn for_child(&self, parent: &Task) -> Span {
         let inherited = self.own_span(parent).or_else(|| caller_of(parent));
         let current = Span::current();
@@ -129,8 +132,8 @@ impl Traces {
         self.export_each(exporter.as_ref(), &mut exporting).await
     }
 
-    /// A task leaves the list only after its export, since this future may be dropped. One that
-    /// fails is not tried again.
+    /// Exports the tasks in the list. A task is removed only after its export, because this future
+    /// may be dropped. A failed export is not retried.
     async fn export_each(
         &self,
         exporter: &dyn TraceExporter,
@@ -150,7 +153,11 @@ impl Traces {
         task: &EndedTask,
     ) -> StoreResult<()> {
         let mut timeline = self.context.store.timeline(task.id).await?;
-        timeline.iter_mut().for_each(|entry| entry.message = None);
+        // Messages may contain the task's content, which must not appear in traces.
+        for entry in &mut timeline {
+            entry.message = None;
+        }
+
         let steps = self
             .context
             .store
@@ -166,12 +173,12 @@ impl Traces {
             StepView::of(record, ended, Some(task.ended_at), task.ended_at)
         };
 
-        let used = self.context.store.task_usage(task.id, false).await?.own;
+        let usage = self.context.store.task_usage(task.id, false).await?.own;
         exporter.export(
             task,
             &periods(&timeline),
             &steps.into_iter().map(view).collect::<Vec<_>>(),
-            &used,
+            &usage,
         );
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The topics on which nodes announce that a conversation, or a list of conversations, has changed.
+//! Publishes notifications that a conversation, or an owner's list of conversations, has changed.
 
 use muster_protocol::base::ids::ConversationId;
 use muster_protocol::base::json::Json;

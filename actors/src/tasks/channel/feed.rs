@@ -1,12 +1,14 @@
-//! Delivers a task channel to one join: live while it keeps up, otherwise from the store.
+//! Delivers the events of a task channel to one subscriber. Events are sent live while the
+//! subscriber keeps up, and are read from the store otherwise.
 //!
-//! Chunks are numbered in order of arrival. After number n a feed takes n + 1 as it is published.
-//! On a gap (a replay, a lost publication, a full connection) a separate task reads the store until
-//! it has caught up, and events about the whole task wait for that.
+//! Chunks are numbered in order of arrival. After sending chunk n, a feed sends chunk n + 1 as soon
+//! as it is published. A replay, a lost publication or a full connection leaves a gap in the
+//! numbers. A separate tokio task then reads from the store until the feed has caught up. Other
+//! events, such as the end of the task, are buffered until then.
 //!
-//! A replay sends the other side's chunks by seq; chunks stored meanwhile follow in order of
-//! arrival. A sender knows what it sent, so its own chunks are replayed only if it names a seq to
-//! start after.
+//! A replay sends the other side's chunks in the order of `seq`, the number that their sender
+//! chose. Chunks that are stored during the replay follow in order of arrival. A sender knows what
+//! it has sent, so its own chunks are replayed only if it requests a `seq` to start after.
 
 mod live;
 
@@ -18,7 +20,7 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::payloads::JoinRequest;
 use muster_protocol::tasks::channel::task_view::task_payload;
-use muster_protocol::tasks::channel::{Direction, Side};
+use muster_protocol::tasks::channel::{Closing, Direction, Side};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::event;
 use parking_lot::Mutex;
@@ -30,10 +32,11 @@ use crate::egress::{Class, Outlet};
 use crate::ports::store::{ChannelState, ChunkRange, StoreError, StoredChunk};
 use crate::runtime::span;
 
-/// Events buffered while a feed catches up. Beyond this the join fails and the client rejoins.
+/// The maximum number of events that are buffered during a catch-up. Beyond this, the subscription
+/// fails and the client must join again.
 const HELD_EVENTS_MAX: usize = 256;
 
-/// Delivery state of one join.
+/// The delivery state of one subscriber.
 pub(super) struct Feed {
     task: TaskId,
     agent: AgentId,
@@ -46,35 +49,69 @@ pub(super) struct Feed {
     myself: Weak<Self>,
 }
 
-/// Delivery position in one direction.
+/// The delivery position in the input stream or the output stream.
 #[derive(Clone, Copy, Default)]
 struct Cursor {
-    /// Whether the join is on the receiving side of this stream.
+    /// Whether the subscriber is on the receiving side of this stream.
     is_heard: bool,
-    /// Number of the last chunk sent.
+    /// The number of the last chunk that was sent.
     told: u64,
-    /// Number of the newest chunk that is known to exist.
+    /// The number of the newest chunk that is known to exist.
     newest: u64,
     /// Whether the stream's completion was sent.
     is_complete: bool,
-    /// Whether the agent has no recorded delivery of this stream, and this join has sent none of
-    /// it.
+    /// Whether this stream has never been delivered to the agent, neither by an earlier
+    /// subscription nor by this one.
     is_new: bool,
 }
 
 struct Inner {
-    /// Whether [`Feed::begin`] has determined the join's side.
+    /// Whether [`Feed::begin`] has determined the subscriber's side.
     is_begun: bool,
     /// Whether the feed is catching up from the store. Also set until [`Feed::begin`].
     is_behind: bool,
     /// Whether events may have been lost without leaving a gap in the chunk numbers.
     is_unsure: bool,
     streams: [Cursor; 2],
-    /// Events buffered during catch-up, in order. Stream completions carry their direction.
-    held: Vec<(SmolStr, Json, Option<Direction>)>,
+    /// The events that wait for the catch-up to finish, in order.
+    held: Vec<BufferedEvent>,
+    /// Whether the end of the task has been sent or buffered.
     is_ended: bool,
     /// The attempt that restarted the output being delivered.
     restart: Option<u32>,
+}
+
+impl Inner {
+    fn has_buffered_completion(&self, direction: Direction) -> bool {
+        self.held
+            .iter()
+            .any(|event| event.completed_stream == Some(direction))
+    }
+}
+
+struct BufferedEvent {
+    name: SmolStr,
+    payload: Json,
+    /// The stream whose completion this event reports, if any.
+    completed_stream: Option<Direction>,
+}
+
+impl BufferedEvent {
+    fn stream_completed(direction: Direction, closing: &Closing) -> Self {
+        Self {
+            name: direction.complete_event().into(),
+            payload: Json::of(closing),
+            completed_stream: Some(direction),
+        }
+    }
+
+    fn task_ended(name: &str, payload: Json) -> Self {
+        Self {
+            name: name.into(),
+            payload,
+            completed_stream: None,
+        }
+    }
 }
 
 const fn place(direction: Direction) -> usize {
@@ -84,15 +121,16 @@ const fn place(direction: Direction) -> usize {
     }
 }
 
-/// A range of chunks replayed at the start of a join.
+/// A range of chunks to replay to a new subscriber.
 struct Replay {
     direction: Direction,
     range: ChunkRange,
 }
 
 impl Replay {
-    /// Chunks after a seq, plus lower seqs that arrived later than it. The client may already have
-    /// those, but it can detect a duplicate by its seq and cannot detect an omission.
+    /// Returns the ranges that cover the chunks after a `seq`, and the chunks with a lower `seq`
+    /// that arrived after that one. The client may already have those late chunks. Sending them is
+    /// safer, because the client can detect a duplicate but cannot detect an omission.
     fn after(direction: Direction, after: Option<u64>, nth_max: u64) -> impl Iterator<Item = Self> {
         let late = after.map(|than| ChunkRange::Late {
             than,
@@ -107,16 +145,16 @@ impl Replay {
 }
 
 impl Feed {
-    /// Silent until [`Self::begin`].
+    /// Creates a feed, which sends nothing until [`Self::begin`] is called.
     pub fn new(
         shared: &Arc<Shared>,
         task: TaskId,
         agent: AgentId,
-        outlet: Arc<Outlet>,
-        life: Arc<PeerLiveness>,
+        subscriber: Arc<Outlet>,
+        liveness: Arc<PeerLiveness>,
     ) -> Arc<Self> {
         let streams = [Cursor::default(); 2];
-        let inner = Inner {
+        let feed_state = Inner {
             is_begun: false,
             is_behind: true,
             is_unsure: false,
@@ -129,32 +167,33 @@ impl Feed {
         Arc::new_cyclic(|myself| Self {
             task,
             agent,
-            outlet,
-            life,
+            outlet: subscriber,
+            life: liveness,
             shared: Arc::downgrade(shared),
             stall_timeout: Duration::from_millis(shared.context.limits.reader_stall_timeout_ms),
             read_bytes_max: shared.context.limits.stream_read_bytes_max,
-            inner: Mutex::new(inner),
+            inner: Mutex::new(feed_state),
             myself: myself.clone(),
         })
     }
 
-    /// Called after the join's reply: replays what was requested, then goes live.
+    /// Replays the requested chunks, and then starts live delivery. Call this after replying to the
+    /// join request.
     pub fn begin(&self, state: &ChannelState, mut request: JoinRequest) {
         let facts = facts_of(&state.task);
         let mut replays = Vec::new();
         {
-            let mut inner = self.inner.lock();
-            inner.is_begun = true;
-            inner.restart = restart_of(&state.task);
+            let mut feed_state = self.inner.lock();
+            feed_state.is_begun = true;
+            feed_state.restart = restart_of(&state.task);
             let replays_output = request
                 .replay
                 .unwrap_or_else(|| state.is_new_to(self.agent, Direction::Output));
-            if let Some(attempt) = inner
-                .restart
-                .filter(|_| replays_output && facts.is(self.agent, Side::Client))
+            if replays_output
+                && facts.is(self.agent, Side::Client)
+                && let Some(attempt) = feed_state.restart
             {
-                // The requested seq may belong to an earlier attempt.
+                // The requested `seq` may belong to an earlier attempt.
                 request.output_after_seq = None;
                 self.outlet.push(
                     Class::Control,
@@ -165,16 +204,16 @@ impl Feed {
 
             for direction in Direction::ALL {
                 let stream = state.stream(direction);
-                let cursor = &mut inner.streams[place(direction)];
+                let cursor = &mut feed_state.streams[place(direction)];
                 cursor.is_heard = facts.is(self.agent, direction.sender().other());
                 cursor.told = stream.chunks;
                 cursor.newest = cursor.newest.max(stream.chunks);
                 cursor.is_new = cursor.is_heard && state.is_new_to(self.agent, direction);
 
-                // A side's own chunks are replayed only if it names a starting seq.
-                let is_wanted = cursor.is_heard || request.after_seq(direction).is_some();
-                let is_sent_again = request.replay.unwrap_or(cursor.is_new) && is_wanted;
-                if is_sent_again {
+                // A side's own chunks are replayed only if the request has a `seq` to start after.
+                let may_replay = cursor.is_heard || request.after_seq(direction).is_some();
+                let should_replay = request.replay.unwrap_or(cursor.is_new) && may_replay;
+                if should_replay {
                     let after = request.after_seq(direction);
                     replays.extend(Replay::after(direction, after, stream.chunks));
                 }
@@ -183,62 +222,65 @@ impl Feed {
                     continue;
                 };
 
-                if !(is_sent_again && cursor.is_heard) {
-                    // Completed before this join; only a replay repeats the completion event.
+                if !(should_replay && cursor.is_heard) {
+                    // The stream was completed before the agent joined. Only a replay repeats the
+                    // completion event.
                     cursor.is_complete = true;
-                } else if !inner.held.iter().any(|(_, _, of)| *of == Some(direction)) {
-                    let event = direction.complete_event().into();
-                    inner
+                } else if !feed_state.has_buffered_completion(direction) {
+                    feed_state
                         .held
-                        .insert(0, (event, Json::of(closing), Some(direction)));
+                        .insert(0, BufferedEvent::stream_completed(direction, closing));
                 }
             }
 
             if let Some(event) = end_event(state.task.status) {
-                let was_told = std::mem::replace(&mut inner.is_ended, true);
+                let was_already_ended = std::mem::replace(&mut feed_state.is_ended, true);
                 // A client that asks for a replay also missed the task's end.
-                if request.replay == Some(true) && !was_told {
-                    inner
+                if request.replay == Some(true) && !was_already_ended {
+                    let payload = self.end_payload(&state.task);
+                    feed_state
                         .held
-                        .push((event.into(), self.end_payload(&state.task), None));
+                        .push(BufferedEvent::task_ended(event, payload));
                 }
             }
         }
         self.catch_up(replays);
     }
 
-    /// Resyncs from the store because publications may have been lost.
+    /// Catches up from the store, because publications may have been lost.
     pub fn missed(&self) {
-        let starts = {
-            let mut inner = self.inner.lock();
-            inner.is_unsure = true;
-            !std::mem::replace(&mut inner.is_behind, true)
+        let should_start_catch_up = {
+            let mut feed_state = self.inner.lock();
+            feed_state.is_unsure = true;
+            !std::mem::replace(&mut feed_state.is_behind, true)
         };
-        if starts {
+        if should_start_catch_up {
             self.catch_up(Vec::new());
         }
     }
 
-    /// Spawns a task that catches up from the store. The caller must have set `is_behind`.
+    /// Spawns a tokio task that catches up from the store. The caller must have set
+    /// `is_catching_up`.
     fn catch_up(&self, replays: Vec<Replay>) {
         let Some(feed) = self.myself.upgrade() else {
             return;
         };
 
         span::spawn(async move {
-            let mut watched = CatchUpGuard {
+            let mut guard = CatchUpGuard {
                 feed: &feed,
                 is_done: false,
             };
-            let reason = feed.read_on(replays).await.err();
-            watched.is_done = true;
-            if let Some(reason) = reason {
-                feed.outlet.fail(reason.reason());
+            let error_code = feed.read_on(replays).await.err();
+            guard.is_done = true;
+            if let Some(error_code) = error_code {
+                feed.outlet.fail(error_code.reason());
             }
         });
     }
 
-    /// Sends the replays, then missing chunks and buffered events. An error ends the join.
+    /// Sends the replays, then the missing chunks, and then the buffered events. An error ends the
+    /// subscription.
     async fn read_on(&self, replays: Vec<Replay>) -> Result<(), ErrorCode> {
         for Replay {
             direction,
@@ -270,8 +312,8 @@ impl Feed {
                     .await?;
                 if chunks.is_empty() {
                     // The chunks have expired.
-                    let mut inner = self.inner.lock();
-                    let cursor = &mut inner.streams[place(direction)];
+                    let mut feed_state = self.inner.lock();
+                    let cursor = &mut feed_state.streams[place(direction)];
                     cursor.told = cursor.newest;
                 }
 
@@ -283,11 +325,11 @@ impl Feed {
                         return Ok(());
                     }
 
-                    let mut inner = self.inner.lock();
-                    let cursor = &mut inner.streams[place(direction)];
+                    let mut feed_state = self.inner.lock();
+                    let cursor = &mut feed_state.streams[place(direction)];
                     cursor.told = stored.nth;
                     cursor.newest = cursor.newest.max(stored.nth);
-                    self.sent(&mut inner, direction);
+                    self.sent(&mut feed_state, direction);
                 }
 
                 continue;
@@ -305,39 +347,40 @@ impl Feed {
         }
     }
 
-    /// The first direction with unsent chunks, and the last number sent in it.
+    /// Returns the first direction that has unsent chunks, and the number of the last chunk that
+    /// was sent in that direction.
     fn next_missing(&self) -> Option<(Direction, u64)> {
-        let inner = self.inner.lock();
+        let feed_state = self.inner.lock();
         Direction::ALL.into_iter().find_map(|direction| {
-            let cursor = inner.streams[place(direction)];
+            let cursor = feed_state.streams[place(direction)];
             (cursor.is_heard && cursor.told < cursor.newest).then_some((direction, cursor.told))
         })
     }
 
-    /// Pops the next buffered event. If none is left, the feed goes live under the same lock.
+    /// Removes and returns the next buffered event. If none is left, the feed switches to live
+    /// delivery while it still holds the lock, so that no event is missed.
     fn next_held(&self) -> NextItem {
-        let mut inner = self.inner.lock();
-        if inner.is_unsure
-            || inner
-                .streams
-                .iter()
-                .any(|cursor| cursor.is_heard && cursor.told < cursor.newest)
-        {
+        let mut feed_state = self.inner.lock();
+        let has_unsent_chunks = feed_state
+            .streams
+            .iter()
+            .any(|cursor| cursor.is_heard && cursor.told < cursor.newest);
+        if feed_state.is_unsure || has_unsent_chunks {
             return NextItem::More;
         }
 
-        if inner.held.is_empty() {
-            inner.is_behind = false;
-            self.note_if_over(&inner);
+        if feed_state.held.is_empty() {
+            feed_state.is_behind = false;
+            self.note_if_over(&feed_state);
             return NextItem::None;
         }
 
-        let (event, payload, of) = inner.held.remove(0);
-        if let Some(direction) = of {
-            inner.streams[place(direction)].is_complete = true;
-            self.sent(&mut inner, direction);
+        let event = feed_state.held.remove(0);
+        if let Some(direction) = event.completed_stream {
+            feed_state.streams[place(direction)].is_complete = true;
+            self.sent(&mut feed_state, direction);
         }
-        NextItem::Event(event, payload)
+        NextItem::Event(event.name, event.payload)
     }
 
     /// Reloads the channel's state if events may have been lost.
@@ -359,47 +402,49 @@ impl Feed {
             return Ok(());
         }
 
-        let mut inner = self.inner.lock();
-        if facts.is(self.agent, Side::Client) && inner.restart != restart_of(&state.task) {
+        let mut feed_state = self.inner.lock();
+        if facts.is(self.agent, Side::Client) && feed_state.restart != restart_of(&state.task) {
             return Err(ErrorCode::ChannelCrash);
         }
 
         for direction in Direction::ALL {
             let stream = state.stream(direction);
-            let cursor = &mut inner.streams[place(direction)];
+            let cursor = &mut feed_state.streams[place(direction)];
             cursor.newest = cursor.newest.max(stream.chunks);
-            let is_told = !cursor.is_heard || cursor.is_complete;
-            let Some(closing) = stream.closing.as_ref().filter(|_| !is_told) else {
-                continue;
-            };
 
-            if !inner.held.iter().any(|(_, _, of)| *of == Some(direction)) {
-                inner.held.push((
-                    direction.complete_event().into(),
-                    Json::of(closing),
-                    Some(direction),
-                ));
+            let awaits_completion = cursor.is_heard && !cursor.is_complete;
+            if awaits_completion
+                && let Some(closing) = &stream.closing
+                && !feed_state.has_buffered_completion(direction)
+            {
+                feed_state
+                    .held
+                    .push(BufferedEvent::stream_completed(direction, closing));
             }
         }
 
-        if let Some(event) = end_event(state.task.status).filter(|_| !inner.is_ended) {
-            inner.is_ended = true;
-            inner
+        if !feed_state.is_ended
+            && let Some(event) = end_event(state.task.status)
+        {
+            feed_state.is_ended = true;
+            let payload = self.end_payload(&state.task);
+            feed_state
                 .held
-                .push((event.into(), self.end_payload(&state.task), None));
+                .push(BufferedEvent::task_ended(event, payload));
         }
 
         Ok(())
     }
 
-    /// Marks the outlet as finished if the task has ended. Call only when nothing is left to send.
-    fn note_if_over(&self, inner: &Inner) {
-        if inner.is_ended {
+    /// Marks the subscription as finished if the task has ended. Call this only when nothing is
+    /// left to send.
+    fn note_if_over(&self, feed_state: &Inner) {
+        if feed_state.is_ended {
             self.outlet.note_over();
         }
     }
 
-    /// The task as this agent sees it.
+    /// Returns the task as this agent may see it.
     fn end_payload(&self, task: &Task) -> Json {
         let side = if facts_of(task).is(self.agent, Side::Client) {
             Side::Client
@@ -430,40 +475,43 @@ impl Feed {
             .await
     }
 
-    /// After the first send on a stream, records the delivery once the agent has acted on it.
-    fn sent(&self, inner: &mut Inner, direction: Direction) {
-        if std::mem::take(&mut inner.streams[place(direction)].is_new) {
+    /// Call this after sending an event of a stream. The first time, it arranges for the delivery
+    /// to be recorded once the client's later activity shows that the event has arrived.
+    fn sent(&self, feed_state: &mut Inner, direction: Direction) {
+        if std::mem::take(&mut feed_state.streams[place(direction)].is_new) {
             let shared = self.shared.clone();
             let task = self.task;
             let agent = self.agent;
-            let note = move || {
+            let record_delivery = move || {
                 if let Some(shared) = shared.upgrade() {
                     shared.note_heard(task, agent, direction);
                 }
             };
-            self.life.when_acted(self.outlet.sink(), Box::new(note));
+            self.life
+                .when_acted(self.outlet.sink(), Box::new(record_delivery));
         }
     }
 }
 
+/// Returns the attempt that last restarted the task's output, if any.
 fn restart_of(task: &Task) -> Option<u32> {
     task.queue.as_ref()?.output_restart
 }
 
 fn unread(error: &StoreError) -> ErrorCode {
     tracing::warn!(%error, "cannot read a task's events from the store; the client must rejoin the task's topic");
-    // The client rejoins and learns the cause then.
+    // This error makes the client join again, and the reply to that join reports the cause.
     ErrorCode::ChannelCrash
 }
 
 enum NextItem {
     Event(SmolStr, Json),
-    /// The store must be read first.
+    /// The feed must read from the store before it sends a buffered event.
     More,
     None,
 }
 
-/// Fails the join if its catch-up task panics.
+/// Fails the subscription if its catch-up task panics.
 struct CatchUpGuard<'a> {
     feed: &'a Feed,
     is_done: bool,

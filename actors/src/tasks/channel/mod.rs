@@ -1,10 +1,13 @@
-//! Task channels (`task:<id>`): data between two agents, stored before it is acknowledged and
-//! delivered to the other side on any node.
+//! Task channels (the topic `task:<id>`) carry data between a task's client and its provider. Each
+//! channel has an input stream and an output stream. A chunk is stored before it is acknowledged,
+//! and is delivered to the other side on any node.
 //!
-//! The transaction that adds a chunk validates it ([`muster_protocol::tasks::channel`]) and numbers
-//! it in order of arrival. Nodes publish changes on an internal topic. Each join follows the
-//! numbers, and reads the store for chunks that it missed, that predate it, or that did not fit its
-//! connection. So a channel needs no owner, and a lost publication only causes a delay.
+//! The transaction that stores a chunk validates it ([`muster_protocol::tasks::channel`]) and
+//! numbers it in order of arrival. The node then publishes the chunk on an internal topic. Each
+//! join (one socket's subscription to the channel) tracks the chunk numbers. It reads from the
+//! store any chunks that it missed, that were sent before it joined, or that did not fit into its
+//! connection's buffer. A channel therefore needs no owner node, and a lost publication only causes
+//! a delay.
 
 mod feed;
 mod writer;
@@ -45,7 +48,7 @@ use crate::runtime::span;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Audience {
-    /// Only joins of this side.
+    /// Only the subscribers on this side of the task.
     Only(Side),
     Both,
 }
@@ -54,17 +57,18 @@ pub enum Audience {
 #[derive(Debug, Serialize, Deserialize)]
 struct ChannelEvent {
     to: Audience,
-    /// The stream, and its chunk count as of this event.
+    /// The direction of the stream that the event belongs to, and the stream's chunk count at the
+    /// time of the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     of: Option<(Direction, u64)>,
     payload: Json,
 }
 
-/// Internal event, never sent to clients: the task has a new provider.
+/// An internal event that reports a new provider for the task. Clients never receive it.
 const REASSIGNED: &str = "reassigned";
 
-fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, told: &ChannelEvent) {
-    pubsub.publish(&task_channel_topic(task), event, Json::of(told));
+fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, channel_event: &ChannelEvent) {
+    pubsub.publish(&task_channel_topic(task), event, Json::of(channel_event));
 }
 
 /// Notifies both sides that the task has completed, failed or been cancelled.
@@ -74,16 +78,17 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
     };
 
     let publish = |to, side| {
-        let told = || {
+        let encode_event = || {
             Json::of(&ChannelEvent {
                 to,
                 of: None,
                 payload: task_payload(task, side),
             })
         };
-        pubsub.publish_with(&task_channel_topic(task.id), event, told);
+        pubsub.publish_with(&task_channel_topic(task.id), event, encode_event);
     };
 
+    // Only the client may see `max_price`, so a task that has one needs a payload for each side.
     if task.max_price.is_none() {
         return publish(Audience::Both, Side::Provider);
     }
@@ -93,14 +98,14 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
     }
 }
 
-/// Announces a new provider, which closes the previous provider's joins.
+/// Announces a new provider, which closes the previous provider's subscriptions.
 pub(crate) fn reassigned(pubsub: &PubSub, task: &Task) {
-    let told = ChannelEvent {
+    let channel_event = ChannelEvent {
         to: Audience::Both,
         of: None,
         payload: Json::of(&task.provider),
     };
-    tell(pubsub, task.id, REASSIGNED, &told);
+    tell(pubsub, task.id, REASSIGNED, &channel_event);
 }
 
 pub(crate) fn tell_client(pubsub: &PubSub, task: TaskId, event: &'static str, payload: Json) {
@@ -116,7 +121,7 @@ pub(crate) fn tell_client(pubsub: &PubSub, task: TaskId, event: &'static str, pa
     );
 }
 
-/// The payload of `output_restart`.
+/// Returns the payload of the `output_restart` event.
 pub(crate) fn restart(attempt: u32) -> Json {
     Json::of(&serde_json::json!({ "attempt": attempt }))
 }
@@ -137,16 +142,17 @@ pub struct TaskChannels(Arc<Shared>);
 struct Shared {
     context: Arc<Context>,
     writers: Vec<Queue<Write>>,
-    /// Budget for chunks waiting to be stored; one permit is one KiB.
+    /// Limits the total size of the chunks that are waiting to be stored. One permit is one KiB.
     room: Arc<Semaphore>,
-    /// One feed per join.
+    /// The delivery state of each subscriber.
     feeds: Mutex<HashMap<OutletId, Weak<Feed>>>,
-    /// Stream deliveries currently being recorded in the store.
+    /// The streams whose delivery to an agent is currently being recorded in the store.
     heard: Mutex<HashSet<(TaskId, AgentId, Direction)>>,
 }
 
 impl Shared {
-    /// Records that an agent has received part of a stream. Later joins replay it only on request.
+    /// Records that an agent has received part of a stream. When the agent joins again, the stream
+    /// is replayed only if the agent requests that.
     fn note_heard(self: Arc<Self>, task: TaskId, agent: AgentId, direction: Direction) {
         if !self.heard.lock().insert((task, agent, direction)) {
             return;
@@ -160,23 +166,25 @@ impl Shared {
     }
 }
 
-/// Writers per node. All chunks of a task use the same one, which preserves their order.
+/// The number of chunk writers on each node. All chunks of a task use the same writer, which
+/// preserves their order.
 const WRITERS: usize = 4;
-/// Attempts to verify and close a stream while chunks keep arriving.
+/// How often to try to verify and close a stream while more chunks keep arriving.
 const CLOSE_ATTEMPTS_MAX: usize = 4;
 
-/// One join of a task channel: its identity and subscriptions.
+/// An agent's subscription to a task channel. Dropping this value unsubscribes the agent.
 pub struct Joined {
     pub task: TaskId,
     /// The agent that joined.
     pub agent: AgentId,
-    /// `Some` for a queued task, with the attempt that held it at join time, if any.
+    /// `Some` if the task is a queued task. The inner value is the attempt that was running when
+    /// the agent joined, or `None` if the task was pending.
     pub claim: Option<Option<u32>>,
     quota_owner: QuotaOwner,
     facts: TaskFacts,
     _feed: Arc<Feed>,
     _registered: Registered,
-    /// Shows all nodes that the provider has joined.
+    /// A subscription that lets every node see that the provider has joined.
     _provider: Option<Box<Subscription>>,
 }
 
@@ -194,10 +202,10 @@ impl Drop for Registered {
 }
 
 impl Joined {
-    /// Checks that the agent is the given side of the task.
+    /// Checks that the agent is on the given side of the task.
     ///
     /// # Errors
-    /// `unauthorized`
+    /// Fails with `unauthorized` if the agent is not on that side.
     pub fn require(&self, side: Side) -> Result<(), Refusal> {
         if self.facts.is(self.agent, side) {
             return Ok(());
@@ -212,23 +220,23 @@ impl Joined {
 impl TaskChannels {
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
-        let room_kib =
+        let capacity_kib =
             kib(context.limits.task_channel_queue_bytes_max).clamp(1, Semaphore::MAX_PERMITS);
         let writers = (0..WRITERS).map(|_| writer::start(context)).collect();
-        let room = Arc::new(Semaphore::new(room_kib));
+        let queue_capacity = Arc::new(Semaphore::new(capacity_kib));
         let feeds = Mutex::default();
-        let heard = Mutex::default();
+        let deliveries_being_recorded = Mutex::default();
         Self(Arc::new(Shared {
             writers,
             context: context.clone(),
-            room,
+            room: queue_capacity,
             feeds,
-            heard,
+            heard: deliveries_being_recorded,
         }))
     }
 
-    /// Called when publications from other nodes may have been lost: all joins resync from the
-    /// store.
+    /// Makes every subscriber catch up from the store. Call this when publications from other nodes
+    /// may have been lost.
     pub fn missed(&self) {
         let feeds: Vec<_> = self
             .0
@@ -242,60 +250,60 @@ impl TaskChannels {
         }
     }
 
-    /// Replies to the join, replays what was requested, then delivers live.
+    /// Replies to a join request, replays the requested chunks, and then starts live delivery.
     ///
     /// # Errors
-    /// The agent is no longer a party, or the store cannot be read; no reply was sent.
-    /// `task_not_active`: damage stops the task, which the caller must end.
+    /// Fails without replying if the agent is no longer the task's client or provider, or if the
+    /// store cannot be read. Fails with `task_not_active` if the task's stored data is too corrupt
+    /// for the task to run. The caller must then end the task.
     pub async fn join(
         &self,
         agent: AgentId,
-        life: &Arc<PeerLiveness>,
-        outlet: &Arc<Outlet>,
+        liveness: &Arc<PeerLiveness>,
+        subscriber: &Arc<Outlet>,
         task: TaskId,
         request: JoinRequest,
         reference: &Ref,
     ) -> Result<Joined, Refusal> {
         let shared = &self.0;
-        let feed = Feed::new(shared, task, agent, outlet.clone(), life.clone());
+        let feed = Feed::new(shared, task, agent, subscriber.clone(), liveness.clone());
 
         // Subscribe before reading, so nothing is missed. Duplicates are dropped by chunk number.
         let topic = task_channel_topic(task);
         let subscription = shared
             .context
             .pubsub
-            .listen(&topic, outlet.id(), feed.clone())
+            .listen(&topic, subscriber.id(), feed.clone())
             .await;
 
         shared
             .feeds
             .lock()
-            .insert(outlet.id(), Arc::downgrade(&feed));
-        let registered = Registered {
+            .insert(subscriber.id(), Arc::downgrade(&feed));
+        let registration = Registered {
             shared: shared.clone(),
-            outlet: outlet.id(),
+            outlet: subscriber.id(),
             _subscription: subscription,
         };
 
-        // Checked before reading the store: a delivery that is no longer pending is already stored.
-        let being_noted = Direction::ALL.map(|of| shared.heard.lock().contains(&(task, agent, of)));
+        // Check this before reading the store. A delivery that is no longer being recorded is then
+        // certain to be in the state that the store returns.
+        let is_being_recorded =
+            Direction::ALL.map(|direction| shared.heard.lock().contains(&(task, agent, direction)));
         let mut state = shared.context.store.task_channel(task).await?;
-        for (heard_by, _) in state
-            .heard_by
-            .iter_mut()
-            .zip(being_noted)
-            .filter(|(_, is_noted)| *is_noted)
-        {
-            *heard_by = Some(agent);
+        for (delivered_to, is_being_recorded) in state.heard_by.iter_mut().zip(is_being_recorded) {
+            if is_being_recorded {
+                *delivered_to = Some(agent);
+            }
         }
 
         let facts = facts_of(&state.task);
-        let is_begun = facts.status != TaskStatus::Pending;
+        let has_started = facts.status != TaskStatus::Pending;
         let claim = state
             .task
             .queue
             .as_ref()
-            .map(|record| is_begun.then_some(record.attempt));
+            .map(|record| has_started.then_some(record.attempt));
 
         let mut joined = Joined {
             quota_owner: state.task.client_owner,
@@ -304,7 +312,7 @@ impl TaskChannels {
             claim,
             facts,
             _feed: feed.clone(),
-            _registered: registered,
+            _registered: registration,
             _provider: None,
         };
 
@@ -313,7 +321,7 @@ impl TaskChannels {
         }
 
         #[derive(Serialize)]
-        struct Reply<'a> {
+        struct JoinReply<'a> {
             task: TaskView<'a>,
             last_input_seq: Option<u64>,
             last_output_seq: Option<u64>,
@@ -332,7 +340,7 @@ impl TaskChannels {
             return Err(ErrorCode::TaskNotActive.into());
         }
 
-        let reply = Json::of(&Reply {
+        let reply = Json::of(&JoinReply {
             task: view(&state.task, side),
             last_input_seq: state.input.last_seq,
             last_output_seq: state.output.last_seq,
@@ -341,10 +349,10 @@ impl TaskChannels {
             checkpoint: state.checkpoint.as_ref(),
             progress: state.task.progress.as_ref(),
         });
-        outlet.open(reference, &reply);
+        subscriber.open(reference, &reply);
         feed.begin(&state, request);
         if side == Side::Client {
-            self.tell_stall(&state.task, outlet).await;
+            self.tell_stall(&state.task, subscriber).await;
         }
 
         if joined.require(Side::Provider).is_ok() && !state.task.status.is_final() {
@@ -353,7 +361,7 @@ impl TaskChannels {
                 shared
                     .context
                     .pubsub
-                    .listen(&topic, outlet.id(), feed)
+                    .listen(&topic, subscriber.id(), feed)
                     .await,
             ));
         }
@@ -361,19 +369,20 @@ impl TaskChannels {
         Ok(joined)
     }
 
-    /// Notifies a new join if the task is stalled.
-    async fn tell_stall(&self, task: &Task, outlet: &Outlet) {
+    /// Notifies a new subscriber if the task is stalled, which means that its provider has been
+    /// absent for too long.
+    async fn tell_stall(&self, task: &Task, subscriber: &Outlet) {
         let shared = &self.0;
         let age_ms = shared.context.environment.now().ms_since(task.updated_at);
-        let is_old = u64::try_from(age_ms)
+        let may_be_stalled = u64::try_from(age_ms)
             .is_ok_and(|age_ms| age_ms >= shared.context.limits.provider_absent_ms);
-        if task.status.is_final() || !is_old {
+        if task.status.is_final() || !may_be_stalled {
             return;
         }
 
         match shared.context.store.stalled_since(task.id).await {
             Ok(Some(since)) => {
-                outlet.push(
+                subscriber.push(
                     Class::Stream,
                     event::TASK_STALLED,
                     &stall_payload(task, since),
@@ -384,39 +393,38 @@ impl TaskChannels {
         }
     }
 
-    /// Whether a task's provider has joined its channel, at any node.
+    /// Returns whether a task's provider has joined the task's channel on any node.
     #[must_use]
     pub fn has_provider(&self, task: TaskId) -> bool {
         self.0.context.pubsub.has_subscribers(&provider_topic(task))
     }
 
-    /// Queues a chunk, which is acknowledged once stored. Waits while the queue is full.
+    /// Queues a chunk, which is acknowledged once it is stored. Waits while the queue is full.
     ///
     /// # Errors
-    /// The node is draining.
+    /// Fails if the node is draining.
     pub async fn put(
         &self,
         joined: &Joined,
         direction: Direction,
         chunk: ChannelChunk,
-        outlet: &Arc<Outlet>,
+        subscriber: &Arc<Outlet>,
         reference: &Ref,
     ) -> Result<(), Refusal> {
         let shared = &self.0;
-        let room_kib = kib(chunk.bytes.len()).clamp(
-            1,
-            kib(shared.context.limits.task_channel_queue_bytes_max).max(1),
-        );
-        let wanted = u32::try_from(room_kib).unwrap_or(u32::MAX);
-        let room = shared
+        // A chunk that is larger than the whole queue takes all permits, or it would wait forever.
+        let queue_kib = kib(shared.context.limits.task_channel_queue_bytes_max).max(1);
+        let chunk_kib = kib(chunk.bytes.len()).clamp(1, queue_kib);
+        let permit_count = u32::try_from(chunk_kib).unwrap_or(u32::MAX);
+        let permit = shared
             .room
             .clone()
-            .acquire_many_owned(wanted)
+            .acquire_many_owned(permit_count)
             .await
             .map_err(|_| ErrorCode::Draining)?;
 
         let task = joined.task;
-        let by = joined.agent;
+        let sender = joined.agent;
         let now = shared.context.environment.now();
         shared
             .context
@@ -424,11 +432,12 @@ impl TaskChannels {
             .add(joined.quota_owner, ROW_BYTES + chunk.bytes.len());
 
         let digest = Checksum::of(&chunk.bytes);
-        let reply = Reply::to_push(outlet.clone(), reference.clone(), Json::clone).holding(room);
+        let reply =
+            Reply::to_push(subscriber.clone(), reference.clone(), Json::clone).holding(permit);
         let put = Box::new(PutChunk {
             task,
             direction,
-            by,
+            by: sender,
             chunk,
             digest,
             now,
@@ -440,45 +449,47 @@ impl TaskChannels {
         Ok(())
     }
 
-    /// The unpaired high surrogate, if any, that ends the stored chunk before `seq`.
+    /// Returns the unpaired UTF-16 high surrogate at the end of the stored chunk before `seq`, if
+    /// there is one.
     pub async fn half_before(
         &self,
         joined: &Joined,
         direction: Direction,
         seq: u64,
     ) -> Result<Option<HighSurrogate>, Refusal> {
-        let Some(before) = seq.checked_sub(1) else {
+        let Some(previous_seq) = seq.checked_sub(1) else {
             return Ok(None);
         };
 
         self.settle(joined.task).await;
         let range = ChunkRange::BySeq {
-            after: before.checked_sub(1),
+            after: previous_seq.checked_sub(1),
             nth_max: u64::MAX,
         };
-        let read = self
+        let stored_chunks = self
             .0
             .context
             .store
             .read_channel_chunks(joined.task, direction, range, 1)
             .await;
 
-        let found = read?.into_iter().map(|stored| stored.chunk);
-        Ok(found
-            .into_iter()
-            .find(|chunk| chunk.seq == before)
+        let mut chunks = stored_chunks?.into_iter().map(|stored| stored.chunk);
+        Ok(chunks
+            .find(|chunk| chunk.seq == previous_seq)
             .and_then(|chunk| chunk.half()))
     }
 
     /// Waits until all earlier chunks are stored or rejected, so that later events cannot overtake
     /// them.
     pub async fn settle(&self, task: TaskId) {
-        let (reply, settled) = Reply::channel();
+        let (reply, barrier_reached) = Reply::channel();
         self.writer(task)
             .submit(Weight::row(0), Write::Barrier(reply))
             .await;
-        // A crash drops the pending chunks, which also settles them.
-        let _settled = settled.await;
+
+        // An error means that the writer crashed and dropped the pending chunks, so no earlier
+        // chunk is left in that case either.
+        let _ = barrier_reached.await;
     }
 
     fn writer(&self, task: TaskId) -> &Queue<Write> {
@@ -486,12 +497,13 @@ impl TaskChannels {
         &self.0.writers[usize::from(task.as_bytes()[15]) % WRITERS]
     }
 
-    /// Closes a stream if its bytes match `closing`. Returns `true` if it was already closed with
-    /// the same values. Only one page of chunks is in memory at a time.
+    /// Closes a stream if its contents match the size and checksum in `closing`. Returns `true` if
+    /// the stream was already closed with the same values. Only one page of chunks is in memory at
+    /// a time.
     ///
     /// # Errors
-    /// `missing_chunks`, `checksum_mismatch`, `stream_complete`, `task_not_active`, or a store
-    /// error.
+    /// Fails with `missing_chunks`, `checksum_mismatch`, `stream_complete`, `task_not_active` or a
+    /// store error.
     pub async fn complete_stream(
         &self,
         joined: &Joined,
@@ -503,18 +515,18 @@ impl TaskChannels {
         self.settle(task).await;
         for _ in 0..CLOSE_ATTEMPTS_MAX {
             let state = shared.context.store.task_channel(task).await?;
-            let checked = *state.stream(direction);
-            if checked.is_closed_with(&closing)? {
+            let stream_state = *state.stream(direction);
+            if stream_state.is_closed_with(&closing)? {
                 return Ok(true);
             }
 
             facts_of(&state.task).admit(joined.agent, direction.sender())?;
-            let mut verifier = Verifier::new(&checked);
+            let mut verifier = Verifier::new(&stream_state);
             let mut after = None;
             loop {
                 let range = ChunkRange::BySeq {
                     after,
-                    nth_max: checked.chunks,
+                    nth_max: stream_state.chunks,
                 };
                 let bytes_max = shared.context.limits.stream_read_bytes_max;
                 let read = shared
@@ -524,9 +536,9 @@ impl TaskChannels {
                 let chunks = read.await?;
                 let Some(last) = chunks.last() else { break };
                 after = Some(last.chunk.seq);
-                chunks
-                    .iter()
-                    .for_each(|stored| verifier.feed(&stored.chunk));
+                for stored in &chunks {
+                    verifier.feed(&stored.chunk);
+                }
             }
 
             verifier.finish(&closing)?;
@@ -534,7 +546,7 @@ impl TaskChannels {
                 task,
                 direction,
                 by: joined.agent,
-                checked,
+                checked: stream_state,
                 closing,
             };
             match shared
@@ -545,18 +557,18 @@ impl TaskChannels {
             {
                 Ok(closed) => {
                     closed?;
-                    let of = Some((direction, checked.chunks));
+                    let stream_position = Some((direction, stream_state.chunks));
                     let to = Audience::Only(direction.sender().other());
-                    let told = ChannelEvent {
+                    let channel_event = ChannelEvent {
                         to,
-                        of,
+                        of: stream_position,
                         payload: Json::of(&closing),
                     };
                     tell(
                         &shared.context.pubsub,
                         task,
                         direction.complete_event(),
-                        &told,
+                        &channel_event,
                     );
                     return Ok(false);
                 }
@@ -572,7 +584,7 @@ impl TaskChannels {
     /// Stores the task's progress and notifies the client.
     ///
     /// # Errors
-    /// `unauthorized`, `task_not_active`, or a store error.
+    /// Fails with `unauthorized`, `task_not_active` or a store error.
     pub async fn progress(&self, joined: &Joined, progress: Progress) -> Result<(), Refusal> {
         let payload = Json::of(&progress);
         let shared = &self.0;
@@ -587,10 +599,11 @@ impl TaskChannels {
         Ok(())
     }
 
-    /// Stores a checkpoint and returns whether it is new.
+    /// Stores a checkpoint, and returns whether it is new.
     ///
     /// # Errors
-    /// `stale_checkpoint`, `seq_conflict`, `unauthorized`, `task_not_active`, or a store error.
+    /// Fails with `stale_checkpoint`, `seq_conflict`, `unauthorized`, `task_not_active` or a store
+    /// error.
     pub async fn checkpoint(
         &self,
         joined: &Joined,
@@ -625,8 +638,8 @@ impl TaskChannels {
     }
 }
 
-/// A subtopic that the provider subscribes to only to show that it has joined; nothing is published
-/// on it.
+/// Returns a subtopic that the provider subscribes to only to signal that it has joined. Nothing is
+/// published on this subtopic.
 fn provider_topic(task: TaskId) -> String {
     part(&task_channel_topic(task), "provider")
 }

@@ -1,5 +1,5 @@
-//! Stores task channel chunks. Pending chunks of all tasks share one transaction, and each is
-//! acknowledged and published once it is durable.
+//! Stores the chunks of task channels. The pending chunks of many tasks share one transaction. Each
+//! chunk is acknowledged and published once it has been committed.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use crate::context::Context;
 use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
 use crate::runtime::reply::Reply;
 
-/// Waiting chunks are bounded by the permits that their replies hold.
+/// The size limits of one transaction. The queue needs no limit of its own, because each waiting
+/// chunk holds a semaphore permit.
 const BOUNDS: Bounds = Bounds {
     rows_max: 256,
     bytes_max: 4 * 1024 * 1024,
@@ -22,7 +23,7 @@ const BOUNDS: Bounds = Bounds {
 
 pub(super) enum Write {
     Put(Box<PutChunk>, Reply<Json>),
-    /// Answered once all earlier chunks are stored or rejected.
+    /// A marker that gets its reply once all earlier chunks have been stored or rejected.
     Barrier(Reply<()>),
 }
 
@@ -76,7 +77,7 @@ impl Writer {
         {
             Ok(results) => {
                 for ((put, reply), result) in puts.iter().zip(replies).zip(results) {
-                    reply.send(result.map(|taken| self.taken(put, taken)));
+                    reply.send(result.map(|outcome| self.taken(put, outcome)));
                 }
             }
             Err(error) => Reply::refuse_all(replies, &error.into()),
@@ -84,7 +85,7 @@ impl Writer {
     }
 
     /// Publishes a newly stored chunk to the other side and returns the sender's reply.
-    fn taken(&self, put: &PutChunk, taken: Taken) -> Json {
+    fn taken(&self, put: &PutChunk, result: Taken) -> Json {
         #[derive(Serialize)]
         struct Response {
             seq: u64,
@@ -93,24 +94,24 @@ impl Writer {
         }
 
         let direction = put.direction;
-        if let Taken::New(nth) = taken {
+        if let Taken::New(chunk_number) = result {
             let to = Audience::Only(direction.sender().other());
-            let told = ChannelEvent {
+            let channel_event = ChannelEvent {
                 to,
-                of: Some((direction, nth)),
+                of: Some((direction, chunk_number)),
                 payload: put.chunk.payload(),
             };
             tell(
                 &self.context.pubsub,
                 put.task,
                 direction.chunk_event(),
-                &told,
+                &channel_event,
             );
         }
 
         Json::of(&Response {
             seq: put.chunk.seq,
-            duplicate: taken == Taken::Duplicate,
+            duplicate: result == Taken::Duplicate,
         })
     }
 }

@@ -1,5 +1,9 @@
-//! Delivers task notifications to one join of an agent's or user's topic: live events, and missed
-//! ones once.
+//! Delivers task notifications to one subscriber of an agent's or a user's topic. That agent or
+//! user is called the reader.
+//!
+//! The feed forwards live events, and replays the events that the reader missed while it was away.
+//! Once the connection has read what was sent, the feed advances the reader's cursor, so that no
+//! notification is replayed twice.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +31,7 @@ use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::{Listener, Subscription};
 use crate::runtime::span;
 
-/// Retry delay after a failed store read.
+/// The delay before a failed store read is retried.
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Feed {
@@ -35,7 +39,7 @@ pub(super) struct Feed {
     outlet: Arc<Outlet>,
     life: Arc<PeerLiveness>,
     news: Arc<News>,
-    /// Whether the socket is in a worker pool, and so receives tasks by assignment.
+    /// Whether the socket belongs to a worker that receives its tasks as assignments from a queue.
     is_in_pool: AtomicBool,
     invitations: Invitations,
     inner: Mutex<Inner>,
@@ -44,17 +48,20 @@ pub(super) struct Feed {
 
 struct Inner {
     progress: Progress,
-    /// The latest live change sent for each task, tracked until the replay is done.
+    /// The latest live change that was sent for each task. Until the replay is done, this prevents
+    /// the replay from sending an older change afterwards.
     newest: HashMap<TaskId, Change>,
-    /// Replayed notices and the time of the last. Their live publications may still arrive and are
+    /// The notifications that were replayed. Their live publications may still arrive, and are then
     /// skipped.
     missed: HashSet<Notice>,
+    /// When the last notification was replayed.
     missed_at: Timestamp,
     /// The time up to which the replay is complete.
     caught_up_until: Timestamp,
-    /// Live notices sent. They advance the cursor only after the replay is done.
+    /// The live notifications that were sent. They advance the reader's cursor only after the
+    /// replay is done.
     told: NoticeCursor,
-    /// Whether anything was sent since the last read confirmation was requested.
+    /// Whether anything was sent since the feed last requested a read confirmation.
     is_new: bool,
     /// Whether a read confirmation is pending.
     is_asking: bool,
@@ -62,14 +69,14 @@ struct Inner {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    /// Loading missed notifications.
+    /// The missed notifications are being loaded.
     Reading,
-    /// Replaying the missed notifications.
+    /// The missed notifications are being sent.
     Telling,
     CaughtUp,
 }
 
-/// Keeps a join's feed subscribed.
+/// Keeps a feed subscribed until this value is dropped.
 pub struct Joined {
     feed: Arc<Feed>,
     _subscription: Subscription,
@@ -85,16 +92,16 @@ impl Drop for Feed {
 
 impl Joined {
     pub(super) async fn new(
-        news: &Arc<News>,
+        notifications: &Arc<News>,
         reader: Owner,
-        outlet: &Arc<Outlet>,
-        life: &Arc<PeerLiveness>,
+        subscriber: &Arc<Outlet>,
+        liveness: &Arc<PeerLiveness>,
     ) -> Self {
         let feed = Arc::new_cyclic(|myself| Feed {
             reader,
-            outlet: outlet.clone(),
-            life: life.clone(),
-            news: news.clone(),
+            outlet: subscriber.clone(),
+            life: liveness.clone(),
+            news: notifications.clone(),
             is_in_pool: AtomicBool::new(false),
             invitations: Invitations::default(),
             inner: Mutex::new(Inner {
@@ -110,10 +117,10 @@ impl Joined {
             myself: myself.clone(),
         });
 
-        let subscription = news
+        let subscription = notifications
             .context
             .pubsub
-            .listen(&topic_of(reader), outlet.id(), feed.clone())
+            .listen(&topic_of(reader), subscriber.id(), feed.clone())
             .await;
         Self {
             feed,
@@ -121,12 +128,14 @@ impl Joined {
         }
     }
 
-    /// Suppresses the events meant for workers without slots.
+    /// Marks the socket as a worker that receives assignments. The feed then stops sending the
+    /// events that announce, offer and revoke tasks.
     pub fn join_pool(&self) {
         self.feed.is_in_pool.store(true, Ordering::Relaxed);
     }
 
-    /// Starts the replay; call after the join's reply. `until` comes from [`News::heard_until`].
+    /// Starts the replay. Call this after replying to the join request. `until` comes from
+    /// [`News::heard_until`].
     pub fn begin(&self, until: Timestamp) {
         let feed = self.feed.clone();
         span::spawn(async move {
@@ -146,8 +155,8 @@ impl Feed {
         self.outlet.push(class, name, payload)
     }
 
-    /// Retries a store read until it succeeds. Returns `None` if the join closes or the record does
-    /// not exist.
+    /// Retries a store read until it succeeds. Returns `None` if the subscription closes or the
+    /// record does not exist.
     async fn read<T, F: Future<Output = StoreResult<T>>>(&self, read: impl Fn() -> F) -> Option<T> {
         while !self.outlet.is_closed() {
             match read().await {
@@ -166,37 +175,39 @@ impl Feed {
     async fn catch_up(&self, until: Timestamp) {
         let missed = self.read(|| self.news.missed(self.reader, until)).await;
         let Some(Missed {
-            heard,
-            is_kept,
-            news,
+            heard: cursor,
+            is_kept: is_stored,
+            news: changes,
             read_at,
         }) = missed
         else {
             return;
         };
 
-        self.news.begin(self.reader, heard, is_kept);
-        // Changes with later timestamps may not all be visible yet.
+        self.news.begin(self.reader, cursor, is_stored);
+        // Changes with later timestamps may not all have been committed yet.
         let settled_until = read_at.plus_ms(-KEPT_MS);
         self.inner.lock().progress = Progress::Telling;
 
-        for (news, next) in news.iter().zip(news.iter().skip(1).map(Some).chain([None])) {
-            if !self.tell_missed(news, news.at > settled_until).await {
+        for (index, change) in changes.iter().enumerate() {
+            if !self.tell_missed(change, change.at > settled_until).await {
                 return;
             }
-            // Record progress, so that an interrupted replay resumes here.
+
+            // Record the progress, so that an interrupted replay resumes here.
+            let next = changes.get(index + 1);
             let before_next = next.map_or(settled_until, |next| next.at.plus_ms(-1));
-            let mut inner = self.inner.lock();
-            inner.caught_up_until = before_next.min(settled_until);
-            inner.is_new = true;
-            self.ask(&mut inner);
+            let mut state = self.inner.lock();
+            state.caught_up_until = before_next.min(settled_until);
+            state.is_new = true;
+            self.ask(&mut state);
         }
 
-        let mut inner = self.inner.lock();
-        inner.progress = Progress::CaughtUp;
-        inner.newest = HashMap::new();
-        inner.is_new |= inner.told != NoticeCursor::until(Timestamp::default());
-        self.ask(&mut inner);
+        let mut state = self.inner.lock();
+        state.progress = Progress::CaughtUp;
+        state.newest = HashMap::new();
+        state.is_new |= state.told != NoticeCursor::until(Timestamp::default());
+        self.ask(&mut state);
     }
 
     async fn replay_invitations(&self) {
@@ -217,15 +228,16 @@ impl Feed {
             .await;
     }
 
-    /// Replays one notice if it still applies. Returns whether the join is still open. A notice
-    /// that `is_recent` is recorded individually in the cursor.
-    async fn tell_missed(&self, news: &TaskNews, is_recent: bool) -> bool {
+    /// Replays one missed change if it still applies, and returns whether the subscription is still
+    /// open. A recent change is recorded individually in the cursor, because earlier changes may
+    /// still be committed after it.
+    async fn tell_missed(&self, change: &TaskNews, is_recent: bool) -> bool {
         let store = &self.news.context.store;
-        let Some(task) = self.read(|| store.task(news.notice.task)).await else {
+        let Some(task) = self.read(|| store.task(change.notice.task)).await else {
             return !self.outlet.is_closed();
         };
 
-        // If its files cannot be read now, the notice says that it leaves the input out.
+        // If the task's files cannot be read now, the notification omits the input and says so.
         let task = Box::pin(self.news.files.inline_task(task.clone()))
             .await
             .unwrap_or(task);
@@ -234,21 +246,21 @@ impl Feed {
             None => None,
         };
 
-        // A hiring that was retried tells of its new task alone.
+        // After a hiring has been retried, only its newest task is reported as part of the hiring.
         let hiring = hiring.filter(|hiring| hiring.task == task.id);
-        let of_task = Task {
-            hiring: task.hiring.filter(|_| hiring.is_some()),
+        let task_for_events = Task {
+            hiring: if hiring.is_some() { task.hiring } else { None },
             ..task.clone()
         };
-        let events = news.events(self.reader, &of_task);
-        let shown = news.shown(task);
+        let events = change.events(self.reader, &task_for_events);
+        let visible_task = change.shown(task);
 
         for (event, about) in events {
-            let Some(payload) = payload(self.reader, about, &shown, hiring.as_ref()) else {
+            let Some(payload) = payload(self.reader, about, &visible_task, hiring.as_ref()) else {
                 continue;
             };
             if !self
-                .push_missed(news.notice, is_recent, event, &payload)
+                .push_missed(change.notice, is_recent, event, &payload)
                 .await
             {
                 return false;
@@ -268,20 +280,21 @@ impl Feed {
         let stall_timeout = Duration::from_millis(self.news.context.limits.reader_stall_timeout_ms);
         loop {
             {
-                let mut inner = self.inner.lock();
-                let newest = inner.newest.get(&notice.task);
+                let mut state = self.inner.lock();
+                let newest = state.newest.get(&notice.task);
                 if newest.is_some_and(|newest| notice.change.is_superseded_by(*newest)) {
                     return true;
                 }
 
-                // Under the lock, so that no newer event of this task slips in after the check.
+                // Send while holding the lock, so that no newer event of this task is sent between
+                // the check and this event.
                 match self.send(Class::Stream, event, payload) {
                     Outcome::Taken => {
                         let now = self.news.context.environment.now();
-                        inner.missed.insert(notice);
-                        inner.missed_at = now;
+                        state.missed.insert(notice);
+                        state.missed_at = now;
                         if is_recent {
-                            inner.told.note(notice, now);
+                            state.told.note(notice, now);
                         }
                         self.news.context.metrics.delivered.inc();
                         return true;
@@ -298,56 +311,50 @@ impl Feed {
         }
     }
 
-    /// Requests a read confirmation if anything sent is unconfirmed.
-    fn ask(&self, inner: &mut Inner) {
-        // Live notices must not advance the cursor during the replay, or older ones would count as
-        // received.
-        let heard = match inner.progress {
+    /// If any sent notification is unconfirmed, asks the connection to report when the client has
+    /// read it.
+    fn ask(&self, state: &mut Inner) {
+        // Live notifications must not advance the cursor during the replay. Otherwise, older
+        // notifications that have not been replayed yet would count as received.
+        let cursor = match state.progress {
             Progress::Reading => return,
-            _ if inner.is_asking || !inner.is_new => return,
-            Progress::Telling => NoticeCursor::until(inner.caught_up_until),
+            _ if state.is_asking || !state.is_new => return,
+            Progress::Telling => NoticeCursor::until(state.caught_up_until),
             Progress::CaughtUp => {
-                let nothing = NoticeCursor::until(inner.caught_up_until);
-                std::mem::replace(&mut inner.told, nothing.clone()).and(nothing)
+                let replay_cursor = NoticeCursor::until(state.caught_up_until);
+                std::mem::replace(&mut state.told, replay_cursor.clone()).and(replay_cursor)
             }
         };
 
-        inner.is_new = false;
-        inner.is_asking = true;
-        let myself = self.myself.clone();
-        let note = move || {
-            if let Some(feed) = myself.upgrade() {
-                feed.has_read(heard);
+        state.is_new = false;
+        state.is_asking = true;
+        let weak_feed = self.myself.clone();
+        let on_read = move || {
+            if let Some(feed) = weak_feed.upgrade() {
+                feed.has_read(cursor);
             }
         };
-        self.life.when_read(self.outlet.sink(), Box::new(note));
+        self.life.when_read(self.outlet.sink(), Box::new(on_read));
     }
 
-    fn has_read(&self, heard: NoticeCursor) {
-        self.news.note(self.reader, heard);
-        let mut inner = self.inner.lock();
-        inner.is_asking = false;
-        self.ask(&mut inner);
+    fn has_read(&self, cursor: NoticeCursor) {
+        self.news.note(self.reader, cursor);
+        let mut state = self.inner.lock();
+        state.is_asking = false;
+        self.ask(&mut state);
     }
 
-    /// Whether this notice was replayed just before its live publication arrived.
-    fn was_missed(&self, inner: &mut Inner, notice: Notice) -> bool {
-        if !inner.missed.is_empty()
-            && self
-                .news
-                .context
-                .environment
-                .now()
-                .ms_since(inner.missed_at)
-                > KEPT_MS
-        {
-            inner.missed = HashSet::new();
+    /// Returns whether this notification was replayed just before its live publication arrived.
+    fn was_missed(&self, state: &mut Inner, notice: Notice) -> bool {
+        let environment = &self.news.context.environment;
+        if !state.missed.is_empty() && environment.now().ms_since(state.missed_at) > KEPT_MS {
+            state.missed = HashSet::new();
         }
 
-        inner.missed.contains(&notice)
+        state.missed.contains(&notice)
     }
 
-    /// Pushes a live event. Returns whether the sink accepted it.
+    /// Sends a live event, and returns whether the connection accepted it.
     fn push(&self, name: &str, payload: &Json) -> bool {
         match self.send(Class::Broadcast, name, payload) {
             Outcome::Taken => {
@@ -378,17 +385,17 @@ impl Listener for Feed {
             return;
         };
 
-        let mut inner = self.inner.lock();
-        if self.was_missed(&mut inner, notice) || !self.push(name, payload) {
+        let mut state = self.inner.lock();
+        if self.was_missed(&mut state, notice) || !self.push(name, payload) {
             return;
         }
 
-        if inner.progress != Progress::CaughtUp {
-            inner.newest.insert(notice.task, notice.change);
+        if state.progress != Progress::CaughtUp {
+            state.newest.insert(notice.task, notice.change);
         }
 
-        inner.told.note(notice, self.news.context.environment.now());
-        inner.is_new = true;
-        self.ask(&mut inner);
+        state.told.note(notice, self.news.context.environment.now());
+        state.is_new = true;
+        self.ask(&mut state);
     }
 }

@@ -1,4 +1,5 @@
-//! Handles the live publications that reach a feed.
+//! Sends newly published events of a task channel to one subscriber, and starts a catch-up from the
+//! store if the subscriber has fallen behind.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
@@ -7,28 +8,28 @@ use muster_protocol::tasks::channel::{Direction, Side};
 use muster_protocol::tasks::outcome::Closing;
 use muster_protocol::wire::topic::event;
 
-use super::{Cursor, Feed, HELD_EVENTS_MAX, Inner, place};
+use super::{BufferedEvent, Cursor, Feed, HELD_EVENTS_MAX, Inner, place};
 use crate::egress::{Class, Outcome};
 use crate::pubsub::Listener;
 use crate::tasks::channel::{Audience, ChannelEvent, REASSIGNED};
 
 impl Feed {
-    /// A new attempt restarted the output. A client still catching up on the old output must
-    /// rejoin.
+    /// Handles a new attempt that has restarted the output. A client that is still catching up on
+    /// the old output must join again.
     fn restarted(&self, payload: &Json) {
-        let mut inner = self.inner.lock();
+        let mut feed_state = self.inner.lock();
         let attempt = payload.parse::<Closing>().unwrap_or_default().attempt;
-        inner.is_unsure |= !inner.is_begun;
-        if !inner.streams[place(Direction::Output)].is_heard || attempt <= inner.restart {
+        feed_state.is_unsure |= !feed_state.is_begun;
+        if !feed_state.streams[place(Direction::Output)].is_heard || attempt <= feed_state.restart {
             return;
         }
-        if inner.is_behind {
-            drop(inner);
+        if feed_state.is_behind {
+            drop(feed_state);
             return self.outlet.fail(ErrorCode::ChannelCrash.reason());
         }
 
-        inner.restart = attempt;
-        inner.streams[place(Direction::Output)] = Cursor {
+        feed_state.restart = attempt;
+        feed_state.streams[place(Direction::Output)] = Cursor {
             is_heard: true,
             is_new: true,
             ..Cursor::default()
@@ -37,61 +38,78 @@ impl Feed {
             .push(Class::Control, event::OUTPUT_RESTART, payload);
     }
 
-    /// Handles a published chunk. Returns whether the feed must catch up from the store.
-    fn chunk(&self, inner: &mut Inner, direction: Direction, nth: u64, payload: &Json) -> bool {
-        let cursor = &mut inner.streams[place(direction)];
-        cursor.newest = cursor.newest.max(nth);
-        if inner.is_behind || nth <= cursor.told {
+    /// Sends a published chunk if possible. Returns whether the feed must catch up from the store.
+    fn chunk(
+        &self,
+        feed_state: &mut Inner,
+        direction: Direction,
+        chunk_number: u64,
+        payload: &Json,
+    ) -> bool {
+        let cursor = &mut feed_state.streams[place(direction)];
+        cursor.newest = cursor.newest.max(chunk_number);
+
+        // A running catch-up will read this chunk from the store.
+        if feed_state.is_behind || chunk_number <= cursor.told {
             return false;
         }
-
-        if nth == cursor.told + 1
-            && self
-                .outlet
-                .push(Class::Stream, direction.chunk_event(), payload)
-                != Outcome::Full
+        let has_gap = chunk_number > cursor.told + 1;
+        if has_gap {
+            return true;
+        }
+        if self
+            .outlet
+            .push(Class::Stream, direction.chunk_event(), payload)
+            == Outcome::Full
         {
-            cursor.told = nth;
-            self.sent(inner, direction);
-            return false;
+            return true;
         }
 
-        true
+        cursor.told = chunk_number;
+        self.sent(feed_state, direction);
+        false
     }
 
-    /// Handles any other event. Returns whether it was buffered, which requires a catch-up.
-    fn event(&self, inner: &mut Inner, name: &str, told: ChannelEvent) -> bool {
-        let direction = told.of.map(|(direction, _)| direction);
-        if let Some((direction, nth)) = told.of {
-            let cursor = &mut inner.streams[place(direction)];
-            cursor.newest = cursor.newest.max(nth);
-            let is_waiting = inner.held.iter().any(|(_, _, of)| *of == Some(direction));
-            if inner.streams[place(direction)].is_complete || is_waiting {
+    /// Sends or buffers an event that is not a chunk. Returns whether the event was buffered, which
+    /// requires a catch-up.
+    fn event(&self, feed_state: &mut Inner, name: &str, channel_event: ChannelEvent) -> bool {
+        let direction = channel_event.of.map(|(direction, _)| direction);
+        if let Some((direction, chunk_number)) = channel_event.of {
+            let cursor = &mut feed_state.streams[place(direction)];
+            cursor.newest = cursor.newest.max(chunk_number);
+            if cursor.is_complete || feed_state.has_buffered_completion(direction) {
                 return false;
             }
         }
 
-        if is_end(name) && std::mem::replace(&mut inner.is_ended, true) {
+        if is_end(name) && std::mem::replace(&mut feed_state.is_ended, true) {
             return false;
         }
 
-        let is_next = direction.is_none_or(|direction| {
-            let cursor = &inner.streams[place(direction)];
+        let are_all_chunks_sent = direction.is_none_or(|direction| {
+            let cursor = &feed_state.streams[place(direction)];
             cursor.told == cursor.newest
         });
-        if !inner.is_behind
-            && is_next
-            && self.outlet.push(Class::Stream, name, &told.payload) != Outcome::Full
+        if !feed_state.is_behind
+            && are_all_chunks_sent
+            && self
+                .outlet
+                .push(Class::Stream, name, &channel_event.payload)
+                != Outcome::Full
         {
             if let Some(direction) = direction {
-                inner.streams[place(direction)].is_complete = true;
-                self.sent(inner, direction);
+                feed_state.streams[place(direction)].is_complete = true;
+                self.sent(feed_state, direction);
             }
-            self.note_if_over(inner);
+            self.note_if_over(feed_state);
             return false;
         }
 
-        inner.held.push((name.into(), told.payload, direction));
+        feed_state.held.push(BufferedEvent {
+            name: name.into(),
+            payload: channel_event.payload,
+            completed_stream: direction,
+        });
         true
     }
 }
@@ -107,64 +125,79 @@ fn is_end(name: &str) -> bool {
 
 impl Listener for Feed {
     fn hear(&self, name: &str, payload: &Json) {
-        let Ok(told) = payload.parse::<ChannelEvent>() else {
+        let Ok(channel_event) = payload.parse::<ChannelEvent>() else {
             tracing::error!(name, "cannot decode a task event that another node sent");
             return;
         };
         if name == event::OUTPUT_RESTART {
-            return self.restarted(&told.payload);
+            return self.restarted(&channel_event.payload);
         }
 
         if name == REASSIGNED {
-            let provider = told.payload.parse::<AgentId>().ok();
-            let mut inner = self.inner.lock();
-            inner.is_unsure |= !inner.is_begun;
+            let provider = channel_event.payload.parse::<AgentId>().ok();
+            let mut feed_state = self.inner.lock();
+            feed_state.is_unsure |= !feed_state.is_begun;
 
-            // An agent that is both sides stays, as the client.
-            let is_client = inner.streams[place(Direction::Output)].is_heard;
-            let is_out = inner.is_begun && !is_client && provider != Some(self.agent);
-            drop(inner);
-            if is_out {
+            // An agent that is both the client and the old provider stays subscribed as the client.
+            let is_client = feed_state.streams[place(Direction::Output)].is_heard;
+            let is_former_provider =
+                feed_state.is_begun && !is_client && provider != Some(self.agent);
+            drop(feed_state);
+            if is_former_provider {
                 self.outlet.close();
             }
             return;
         }
 
-        let (starts, is_full) = {
-            let mut inner = self.inner.lock();
-            let is_mine = match told.to {
+        let (should_start_catch_up, is_buffer_full) = {
+            let mut feed_state = self.inner.lock();
+            let is_for_this_side = match channel_event.to {
                 Audience::Both => true,
-                // Before the join's reply its side is unknown; chunks from that time are read from
-                // the store.
-                Audience::Only(Side::Client) => inner.streams[place(Direction::Output)].is_heard,
-                Audience::Only(Side::Provider) => inner.streams[place(Direction::Input)].is_heard,
+                // The subscriber's side is unknown until the join has been answered. Chunks that
+                // are published before then are later read from the store.
+                Audience::Only(Side::Client) => {
+                    feed_state.streams[place(Direction::Output)].is_heard
+                }
+                Audience::Only(Side::Provider) => {
+                    feed_state.streams[place(Direction::Input)].is_heard
+                }
             };
 
-            let falls_behind = match told.of {
-                Some((direction, nth)) if name == direction.chunk_event() => {
-                    if is_mine {
-                        self.chunk(&mut inner, direction, nth, &told.payload)
+            let falls_behind = match channel_event.of {
+                Some((direction, chunk_number)) if name == direction.chunk_event() => {
+                    if is_for_this_side {
+                        self.chunk(
+                            &mut feed_state,
+                            direction,
+                            chunk_number,
+                            &channel_event.payload,
+                        )
                     } else {
-                        let cursor = &mut inner.streams[place(direction)];
-                        cursor.newest = cursor.newest.max(nth);
+                        let cursor = &mut feed_state.streams[place(direction)];
+                        cursor.newest = cursor.newest.max(chunk_number);
                         false
                     }
                 }
-                _ if is_mine => self.event(&mut inner, name, told),
-                // A stream completed before the join's reply; reload the state from the store.
-                Some(_) if !inner.is_begun => {
-                    inner.is_unsure = true;
+                _ if is_for_this_side => self.event(&mut feed_state, name, channel_event),
+                // A stream was completed before the join was answered, so reload the state from the
+                // store.
+                Some(_) if !feed_state.is_begun => {
+                    feed_state.is_unsure = true;
                     false
                 }
                 _ => false,
             };
-            let starts = falls_behind && !std::mem::replace(&mut inner.is_behind, true);
-            (starts, inner.held.len() > HELD_EVENTS_MAX)
+            let should_start_catch_up =
+                falls_behind && !std::mem::replace(&mut feed_state.is_behind, true);
+            (
+                should_start_catch_up,
+                feed_state.held.len() > HELD_EVENTS_MAX,
+            )
         };
 
-        if is_full {
+        if is_buffer_full {
             self.outlet.fail(ErrorCode::Overloaded.reason());
-        } else if starts {
+        } else if should_start_catch_up {
             self.catch_up(Vec::new());
         }
     }
