@@ -1,14 +1,16 @@
-//! Teams of agents: runs the rules of `muster_protocol::teams` against the store and notifies the
-//! members.
+//! The service for teams of agents. It runs the state machine in `muster_protocol::teams`, stores
+//! the changes and notifies the members.
 //!
-//! The agent that creates a team controls membership and cannot leave. A removed member's joins are
-//! closed on every node (`PubSub::dismiss`). An open vote shows who has voted but not how; ballots
-//! can change until its deadline, and those of former members count. An escalation reaches the
-//! team, its owner and that agent's user.
+//! The agent that creates a team is its owner. The owner controls membership and cannot leave. When
+//! a member is removed, its subscriptions to the team are closed on every node (`PubSub::dismiss`).
 //!
-//! Each change is a transaction that all members wait for, so actions have their own rate
-//! (`limits.team_actions_per_agent`). A team's entries are counted beside its record, and the
-//! oldest go at the limit.
+//! An open vote reveals who has voted, but not how. A member can change its ballot until the
+//! deadline, and the ballots of former members still count. An escalation (a problem that a member
+//! reports) goes to the team, to its owner and to the owner's user.
+//!
+//! The changes to one team are stored one at a time, so one busy member could delay the others.
+//! Actions therefore have their own rate limit (`limits.team_actions_per_agent`). When a team's log
+//! reaches its limit, the oldest entries are deleted.
 
 use std::sync::Arc;
 
@@ -72,8 +74,11 @@ impl Rules for TeamRules {
     }
 
     fn decide(&self, team: &Team, command: &Command, now: Timestamp) -> Decision<Self> {
-        let (change, answer) = team.decide(command, now, &self.context.limits);
-        Decision { change, answer }
+        let (change, reply) = team.decide(command, now, &self.context.limits);
+        Decision {
+            change,
+            answer: reply,
+        }
     }
 
     async fn save(&self, before: &Team, change: &Change) -> StoreResult<Team> {
@@ -97,10 +102,10 @@ impl Rules for TeamRules {
 
     fn tell(&self, after: &Team, change: &Change) {
         let topic = team_topic(after.id);
-        for (told, payload) in &change.told {
+        for (team_event, body) in &change.told {
             self.context
                 .pubsub
-                .publish(&topic, event_of(*told), payload.clone());
+                .publish(&topic, event_of(*team_event), body.clone());
         }
     }
 
@@ -113,8 +118,8 @@ impl Rules for TeamRules {
     }
 }
 
-const fn event_of(told: TeamEvent) -> &'static str {
-    match told {
+const fn event_of(team_event: TeamEvent) -> &'static str {
+    match team_event {
         TeamEvent::Message => event::TEAM_MESSAGE,
         TeamEvent::VoteOpened => event::VOTE_OPENED,
         TeamEvent::VoteCast => event::VOTE_CAST,
@@ -127,7 +132,8 @@ const fn event_of(told: TeamEvent) -> &'static str {
     }
 }
 
-/// Entries indexed at once: few enough not to delay other writes.
+/// The number of log entries that are added to the search index in one transaction. It is small, so
+/// that other writes are not delayed.
 const INDEXED_AT_ONCE: usize = 100;
 
 /// A payment to the author of a knowledge entry.
@@ -140,7 +146,7 @@ pub struct RewardRequest {
     pub reference: Option<String>,
 }
 
-/// The entry id in the rules' reply.
+/// The state machine's reply to an action that adds a log entry.
 #[derive(Deserialize)]
 struct EntryReply {
     id: EntryId,
@@ -174,7 +180,7 @@ impl Teams {
         self.sessions.child()
     }
 
-    /// Indexes a batch of the entries that predate the index.
+    /// Adds a batch of the log entries that predate the search index to that index.
     pub async fn index_older_entries(&self) -> Result<(), Refusal> {
         self.context
             .store
@@ -188,7 +194,8 @@ impl Teams {
         self.sessions.sweep().await
     }
 
-    /// Closes a vote that is past its deadline, and withdraws any other.
+    /// Ends a vote. The vote closes normally if its deadline has passed, and without a winner
+    /// otherwise.
     pub(crate) async fn end_vote(&self, team: TeamId, vote: VoteId) -> Result<(), Refusal> {
         self.sessions
             .ask(team, Command::Withdraw(vote))
@@ -206,8 +213,9 @@ impl Teams {
     }
 
     /// # Errors
-    /// Rate limited; rejected by [`Team::new`]; a member is unknown, or blocks or is blocked by the
-    /// owner; too many teams.
+    /// Fails if the rate limit is exceeded, [`Team::new`] rejects the request, or the owner has too
+    /// many teams. Also fails if a member is unknown, or if the member or the owner has blocked the
+    /// other.
     pub async fn create(
         &self,
         owner: AgentId,
@@ -221,8 +229,8 @@ impl Teams {
 
         // The id is not derived from the key, because lists of teams are ordered by id.
         let request = Json::of(&(&name, others));
-        let created_with = key.map(|key| short_hash(&[&key, request.as_bytes()]));
-        if let Some(key) = created_with
+        let key_hash = key.map(|key| short_hash(&[&key, request.as_bytes()]));
+        if let Some(key) = key_hash
             && let Some(first) = self
                 .context
                 .store
@@ -234,7 +242,7 @@ impl Teams {
 
         let id = TeamId::new(now, self.context.environment.id_entropy());
         let team = Team {
-            created_with,
+            created_with: key_hash,
             ..Team::new(id, name, owner, others, now, &rules.context.limits)?
         };
 
@@ -257,7 +265,8 @@ impl Teams {
         Ok(team)
     }
 
-    /// A team and its entries count against the quota of the agent that made it.
+    /// Checks the storage quota. A team and its log count against the quota of the user who owns
+    /// the team's owner.
     async fn admit(&self, owner: AgentId, content_bytes: usize) -> Result<(), Refusal> {
         self.context
             .quotas
@@ -306,10 +315,10 @@ impl Teams {
         }
     }
 
-    /// A team, for one of its members.
+    /// Returns a team if the agent is one of its members.
     ///
     /// # Errors
-    /// `unauthorized`: the agent is not a member, or the team does not exist.
+    /// Fails with `unauthorized` if the agent is not a member, or if the team does not exist.
     pub async fn of_member(&self, id: TeamId, agent: AgentId) -> Result<Team, Refusal> {
         match self.sessions.read(id).await {
             Ok(team) if team.has(agent) => Ok(team),
@@ -321,40 +330,42 @@ impl Teams {
     /// Adds a member.
     ///
     /// # Errors
-    /// Rate limited; not the owner; the agent is unknown; the team is full.
+    /// Fails if the rate limit is exceeded, `by` is not the owner, the agent is unknown or the team
+    /// is full.
     pub async fn add(&self, id: TeamId, by: AgentId, agent: AgentId) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         let team = self.of_member(id, by).await?;
         self.check_member(team.owner, agent).await?;
-        let answer = self.sessions.ask(id, Command::Add { by, agent }).await?;
+        let reply = self.sessions.ask(id, Command::Add { by, agent }).await?;
         if !team.has(agent) {
             self.tell_joined(&team, agent);
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Removes a member. The owner may remove others; any other member only itself.
     ///
     /// # Errors
-    /// Rate limited; `by` is neither the owner nor `agent`; `agent` is not a member, or is the
-    /// owner.
+    /// Fails if the rate limit is exceeded, or if `by` is neither the owner nor `agent`. Also fails
+    /// if `agent` is the owner or is not a member.
     pub async fn remove(&self, id: TeamId, by: AgentId, agent: AgentId) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         self.of_member(id, by).await?;
-        let answer = self.sessions.ask(id, Command::Remove { by, agent }).await?;
+        let reply = self.sessions.ask(id, Command::Remove { by, agent }).await?;
         self.sessions
             .rules()
             .context
             .pubsub
             .dismiss(&team_member_topic(id, agent));
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Performs a member's action. An escalation is also published to the topics of the team's
     /// owner and its user.
     ///
     /// # Errors
-    /// Rate limited; not a member; rejected by the team rules.
+    /// Fails if the rate limit is exceeded, `by` is not a member, or the state machine rejects the
+    /// action.
     pub async fn act(&self, id: TeamId, by: AgentId, mut action: Action) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         let now = self.context.environment.now();
@@ -387,13 +398,8 @@ impl Teams {
         ) = &mut action
         {
             self.context.upgrades.require(Feature::Handlers).await?;
-            request.opener_abstains = !self
-                .context
-                .store
-                .agent(by)
-                .await?
-                .handlers
-                .has_trigger(ON_VOTE);
+            let opener = self.context.store.agent(by).await?;
+            request.opener_abstains = !opener.handlers.has_trigger(ON_VOTE);
         }
 
         if let Action::Escalate(EscalationRequest { key: Some(key), .. }) = &action {
@@ -418,20 +424,20 @@ impl Teams {
             Action::Escalate(request) => Some((request.reason.clone(), request.severity)),
             _ => None,
         };
-        let answer = self
+        let reply = self
             .sessions
             .ask(id, Command::Act { by, entry, action })
             .await?;
 
         if let Some((reason, severity)) = escalated {
-            let kept: EntryReply = answer.parse().map_err(|_| ErrorCode::Internal)?;
-            if kept.duplicate {
-                return Ok(answer);
+            let entry_reply: EntryReply = reply.parse().map_err(|_| ErrorCode::Internal)?;
+            if entry_reply.duplicate {
+                return Ok(reply);
             }
 
             let payload = serde_json::json!({
                 "team_id": id,
-                "id": kept.id,
+                "id": entry_reply.id,
                 "from_agent_id": by,
                 "reason": reason,
                 "severity": severity,
@@ -439,7 +445,7 @@ impl Teams {
             self.tell_above(id, Json::of(&payload)).await;
         }
 
-        Ok(answer)
+        Ok(reply)
     }
 
     async fn entry(
@@ -448,7 +454,8 @@ impl Teams {
         kind: EntryKind,
         id: EntryId,
     ) -> Result<Option<Entry>, Refusal> {
-        // Lists are newest first, so the entry is the first one after its id's successor.
+        // The store lists entries newest first. A page that starts after the next higher id
+        // therefore begins with this entry.
         let page = PageRequest {
             limit: 1,
             after: Some(*id.successor().as_bytes()),
@@ -463,7 +470,8 @@ impl Teams {
     /// Pays the author of a knowledge entry on behalf of member `by`, and notifies the team.
     ///
     /// # Errors
-    /// Rate limited; not a member; no such entry; rejected by [`Ledger::reward`].
+    /// Fails if the rate limit is exceeded, `by` is not a member, the entry does not exist, or
+    /// [`Ledger::reward`] rejects the payment.
     pub async fn reward(
         &self,
         ledger: &Ledger,
@@ -487,9 +495,9 @@ impl Teams {
             ));
         };
 
-        let order = Order { amount, reference };
-        let posted = ledger.reward(knowledge, by, entry.author, order).await?;
-        let told = serde_json::json!({
+        let movement = Order { amount, reference };
+        let posted = ledger.reward(knowledge, by, entry.author, movement).await?;
+        let payload = serde_json::json!({
             "id": knowledge, "from_agent_id": by, "to_agent_id": entry.author, "amount": amount,
         });
         if posted.is_duplicate {
@@ -498,10 +506,10 @@ impl Teams {
             })));
         }
 
-        let told = Json::of(&told);
-        if let Some(paid) = posted.entry.paid() {
-            let agent = paid.to;
-            let amount = paid.earned();
+        let payload = Json::of(&payload);
+        if let Some(payment) = posted.entry.paid() {
+            let agent = payment.to;
+            let amount = payment.earned();
             analytics.record(Event::Earned {
                 agent,
                 capability: CAPABILITY,
@@ -512,11 +520,12 @@ impl Teams {
         self.sessions.rules().context.pubsub.publish(
             &team_topic(id),
             event::KNOWLEDGE_REWARDED,
-            told.clone(),
+            payload.clone(),
         );
-        Ok(told)
+        Ok(payload)
     }
 
+    /// Sends an escalation to the team's owner, and to the user who owns that agent.
     async fn tell_above(&self, id: TeamId, payload: Json) {
         let rules = self.sessions.rules();
         let owner = match self.sessions.read(id).await {

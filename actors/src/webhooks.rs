@@ -1,12 +1,13 @@
-//! Sends webhook deliveries: claims what is due from the store, sends it and records the result.
+//! Manages webhooks and sends their deliveries. A delivery is one event for one webhook. The sender
+//! claims due deliveries from the store, sends them and records the results.
 //!
-//! The lease is on the webhook, not the delivery, so a receiver gets one call at a time from the
-//! whole cluster. A dead node's lease expires, which makes delivery at least once. Later deliveries
-//! may overtake one that awaits a retry.
+//! A node takes a lease on the webhook instead of the delivery, so a receiver gets one request at a
+//! time from the whole cluster. If the node dies, its lease expires and the delivery is sent again,
+//! so delivery is at least once. Later deliveries may overtake one that is waiting for a retry.
 //!
-//! The store is asked again after connecting, just before sending, so neither a late notice nor a
-//! paused node can cause a call to a revoked webhook. A disabled webhook refuses even a test, since
-//! it would never be sent.
+//! After connecting, and just before sending, the node checks its claim in the store again. A
+//! revoked webhook is therefore not called even if the node was paused or learned of the revocation
+//! late. A test of a disabled webhook is rejected, because the test would never be sent.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -49,22 +50,23 @@ pub struct Answered {
 
 #[async_trait]
 pub trait Caller: Send + Sync + 'static {
-    /// Checks that a URL may be called. The result can change later.
+    /// Checks that a URL may be called. The result can change later, for example if the URL's DNS
+    /// record changes.
     ///
     /// # Errors
-    /// A sentence explaining that the URL is invalid or its destination is forbidden.
+    /// Returns a sentence that explains why the URL is invalid or its destination is forbidden.
     async fn check(&self, url: &str) -> Result<(), String>;
 
-    /// Connects, sends the delivery if it is still `wanted`, and returns the response.
+    /// Connects, sends the delivery if `should_send` resolves to `true`, and returns the response.
     ///
     /// # Errors
-    /// A short reason why there was no response. Never includes the URL.
+    /// Returns a short reason why there was no response. The reason never includes the URL.
     async fn call(
         &self,
         webhook: &Webhook,
         delivery: &Delivery,
         at: Timestamp,
-        wanted: Wanted<'_>,
+        should_send: Wanted<'_>,
     ) -> Result<Answered, String>;
 }
 
@@ -97,34 +99,34 @@ impl Webhooks {
         caller: Arc<dyn Caller>,
         settings: WebhookSettings,
     ) -> Arc<Self> {
-        let places = Arc::new(Semaphore::new(settings.in_flight_max.max(1)));
-        let again = Notify::new();
+        let permits = Arc::new(Semaphore::new(settings.in_flight_max.max(1)));
+        let wake_sender = Notify::new();
         Arc::new(Self {
             caller,
             settings,
             webhooks_max: limit!(context.limits, webhooks_per_owner_max),
             context: context.clone(),
-            places,
-            again,
+            places: permits,
+            again: wake_sender,
         })
     }
 
-    /// Creates a webhook that lasts as long as the credential `made_by`.
+    /// Creates a webhook that lasts as long as the credential with which it is created.
     ///
     /// # Errors
-    /// Invalid field; forbidden URL; the owner's webhook limit is reached; `made_by` is revoked or
-    /// expired.
+    /// Fails if a field is invalid, the URL is forbidden, the owner has too many webhooks, or the
+    /// credential is revoked or has expired.
     pub async fn create(
         &self,
         owner: Owner,
-        made_by: CredentialId,
+        credential_id: CredentialId,
         new: NewWebhook,
     ) -> Result<Webhook, Refusal> {
-        let misfit =
+        let invalid_field =
             |field, message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
         let events = Events::of(&new.events)?;
         if new.url.len() > URL_BYTES_MAX {
-            return Err(misfit(
+            return Err(invalid_field(
                 "url",
                 format!("must have at most {URL_BYTES_MAX} bytes"),
             ));
@@ -138,11 +140,11 @@ impl Webhooks {
                 secret
             }
             Some(_) => {
-                let least = SECRET_CHARS.start();
-                let most = SECRET_CHARS.end();
-                return Err(misfit(
+                let min = SECRET_CHARS.start();
+                let max = SECRET_CHARS.end();
+                return Err(invalid_field(
                     "secret",
-                    format!("must have {least} to {most} characters, and must not contain U+0000"),
+                    format!("must have {min} to {max} characters, and must not contain U+0000"),
                 ));
             }
         };
@@ -150,12 +152,12 @@ impl Webhooks {
         self.caller
             .check(&new.url)
             .await
-            .map_err(|problem| misfit("url", problem))?;
+            .map_err(|problem| invalid_field("url", problem))?;
         let now = self.context.environment.now();
         let webhook = Webhook {
             id: WebhookId::new(now, self.context.environment.id_entropy()),
             owner,
-            made_by: Some(made_by),
+            made_by: Some(credential_id),
             ends_at: None,
             url: new.url,
             secret,
@@ -178,17 +180,17 @@ impl Webhooks {
     /// Queues a test delivery.
     ///
     /// # Errors
-    /// The webhook is unknown, belongs to someone else, is disabled, or has a full queue.
-    pub async fn test(&self, whose: WebhookScope, id: WebhookId) -> Result<DeliveryId, Refusal> {
-        let webhook = self.context.store.webhook(whose, id).await?;
+    /// Fails if the webhook is unknown, belongs to someone else, is disabled or has a full queue.
+    pub async fn test(&self, scope: WebhookScope, id: WebhookId) -> Result<DeliveryId, Refusal> {
+        let webhook = self.context.store.webhook(scope, id).await?;
         if let Some(disabled_at) = webhook.disabled_at {
             return Err(Refusal::new(ErrorCode::WebhookDisabled).with("disabled_at", &disabled_at));
         }
 
         let now = self.context.environment.now();
         let delivery = Delivery {
-            // Uniformly distributed like the ids of real events, because the first byte selects a
-            // slot.
+            // The id must be uniformly distributed like those of real events, because its first
+            // byte selects a partition of the webhook's queue.
             id: DeliveryId::from_bytes(self.context.environment.random()),
             event: EventKind::Test.as_str().to_owned(),
             data: Json::of(&json!({ "webhook_id": webhook.id })),
@@ -207,13 +209,13 @@ impl Webhooks {
     /// Recent delivery attempts, newest first.
     ///
     /// # Errors
-    /// The webhook is unknown or belongs to someone else.
+    /// Fails if the webhook is unknown or belongs to someone else.
     pub async fn attempts(
         &self,
-        whose: WebhookScope,
+        scope: WebhookScope,
         id: WebhookId,
     ) -> Result<Vec<AttemptEntry>, Refusal> {
-        let webhook = self.context.store.webhook(whose, id).await?;
+        let webhook = self.context.store.webhook(scope, id).await?;
         self.context
             .store
             .attempts_of(webhook.id, ATTEMPTS_KEPT)
@@ -221,7 +223,7 @@ impl Webhooks {
             .map_err(Refusal::from)
     }
 
-    /// Returns when deliveries may be due before the next poll.
+    /// Waits until new deliveries may be due, so that the caller need not wait for its next poll.
     pub async fn wait(&self) {
         self.again.notified().await;
     }
@@ -235,29 +237,29 @@ impl Webhooks {
 
         let now = self.context.environment.now();
         let lease = u64::from_be_bytes(self.context.environment.random()) >> 1;
-        let until_ms = self.settings.timeout_ms.saturating_add(LEASE_MARGIN_MS);
-        let until = now.plus_ms(i64::try_from(until_ms).unwrap_or(i64::MAX));
-        let share = self.settings.in_flight_max.div_ceil(4).max(1);
+        let lease_ms = self.settings.timeout_ms.saturating_add(LEASE_MARGIN_MS);
+        let lease_expires_at = now.plus_ms(i64::try_from(lease_ms).unwrap_or(i64::MAX));
+        let per_user_max = self.settings.in_flight_max.div_ceil(4).max(1);
         let claims = self
             .context
             .store
-            .claim_deliveries(now, lease, until, free, share)
+            .claim_deliveries(now, lease, lease_expires_at, free, per_user_max)
             .await?;
 
         let count = claims.len();
         for claim in claims {
             // Only this function acquires permits, so `free` of them are still available.
-            let Ok(place) = self.places.clone().try_acquire_owned() else {
+            let Ok(permit) = self.places.clone().try_acquire_owned() else {
                 break;
             };
             let webhooks = self.clone();
-            runtime::spawn(async move { webhooks.send(claim, place).await });
+            runtime::spawn(async move { webhooks.send(claim, permit).await });
         }
 
         Ok(count)
     }
 
-    async fn send(&self, claim: Claim, place: OwnedSemaphorePermit) {
+    async fn send(&self, claim: Claim, permit: OwnedSemaphorePermit) {
         let Claim {
             webhook,
             delivery,
@@ -268,8 +270,8 @@ impl Webhooks {
 
         // Any node may revoke the webhook's credential while this one connects. Nothing is sent in
         // that case.
-        let has_ended = AtomicBool::new(false);
-        let wanted = Box::pin(async {
+        let has_lost_claim = AtomicBool::new(false);
+        let should_send = Box::pin(async {
             let is_claimed = self
                 .context
                 .store
@@ -280,12 +282,12 @@ impl Webhooks {
                     self.context.environment.now(),
                 )
                 .await;
-            has_ended.store(is_claimed != Ok(true), Ordering::Relaxed);
+            has_lost_claim.store(is_claimed != Ok(true), Ordering::Relaxed);
             is_claimed == Ok(true)
         });
 
-        let called = self.caller.call(&webhook, &delivery, at, wanted).await;
-        if has_ended.load(Ordering::Relaxed) {
+        let result = self.caller.call(&webhook, &delivery, at, should_send).await;
+        if has_lost_claim.load(Ordering::Relaxed) {
             return;
         }
 
@@ -294,12 +296,12 @@ impl Webhooks {
             .environment
             .monotonic_ms()
             .saturating_sub(begin_ms);
-        let (status, wait_ms, error) = match called {
-            Ok(answered) => (Some(answered.status), answered.wait_ms, None),
+        let (status, wait_ms, error) = match result {
+            Ok(response) => (Some(response.status), response.wait_ms, None),
             Err(problem) => (None, None, Some(problem)),
         };
-        let has_answered = status.is_some();
-        let attempted = Attempted {
+        let has_responded = status.is_some();
+        let attempt = Attempted {
             at,
             status,
             error,
@@ -307,30 +309,30 @@ impl Webhooks {
         };
 
         let now = self.context.environment.now();
-        let [chance] = self.context.environment.random();
-        let (next, failing_since, disabled) = after_attempt(
+        let [random_byte] = self.context.environment.random();
+        let (outcome, failing_since, should_disable) = after_attempt(
             &self.settings,
             &webhook,
             &delivery,
-            &attempted,
+            &attempt,
             wait_ms,
             now,
-            chance,
+            random_byte,
         );
 
         self.context
             .metrics
             .webhook_attempts
-            .get_or_create(&[("outcome", next.as_str())])
+            .get_or_create(&[("outcome", outcome.as_str())])
             .inc();
         let settled = Settled {
             delivery: delivery.id,
             event: delivery.event,
             attempt: delivery.attempts.saturating_add(1),
-            attempted,
-            next,
+            attempted: attempt,
+            next: outcome,
             failing_since,
-            disabled_at: disabled.then_some(now),
+            disabled_at: should_disable.then_some(now),
         };
 
         match self
@@ -339,15 +341,15 @@ impl Webhooks {
             .settle_delivery(webhook.id, lease, settled)
             .await
         {
-            Ok(()) if disabled => self.tell_disabled(&webhook, now),
+            Ok(()) if should_disable => self.tell_disabled(&webhook, now),
             // The webhook was deleted, or the lease expired and its new holder records its own
             // result.
             Ok(()) | Err(StoreError::Conflict | StoreError::NotFound) => {}
             Err(error) => tracing::warn!(%error, "cannot record the result of a webhook delivery"),
         }
 
-        drop(place);
-        if has_answered {
+        drop(permit);
+        if has_responded {
             // A reachable receiver may accept further deliveries even if it rejected this one. An
             // unreachable one waits for the next poll.
             self.again.notify_one();
@@ -365,15 +367,15 @@ impl Webhooks {
             .publish(&topic, event::WEBHOOK_DISABLED, Json::of(&payload));
     }
 
-    pub async fn get(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
-        self.context.store.webhook(whose, id).await
+    pub async fn get(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
+        self.context.store.webhook(scope, id).await
     }
 
-    pub async fn list(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
-        self.context.store.webhooks(whose, page).await
+    pub async fn list(&self, scope: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
+        self.context.store.webhooks(scope, page).await
     }
 
-    pub async fn delete(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()> {
-        self.context.store.delete_webhook(whose, id).await
+    pub async fn delete(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()> {
+        self.context.store.delete_webhook(scope, id).await
     }
 }

@@ -1,8 +1,9 @@
-//! Stores accepted messages, many per transaction.
+//! Stores new messages, many in one transaction, and then notifies their senders and recipients.
 //!
-//! A handoff commits together with its message, task and escrow, so a crash leaves nothing to send
-//! later. It gets a transaction of its own, so one sender's insufficient balance or locked parent
-//! neither fails nor delays a batch.
+//! A handoff (a message that offers a task to its recipient) is committed together with its task
+//! and escrow, so a crash cannot leave one without the others. Each handoff gets its own
+//! transaction. One sender's insufficient balance or locked parent task then neither fails nor
+//! delays other messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +40,8 @@ pub(super) struct Accepting {
     pub queues: Arc<Queues>,
 }
 
-/// One-off notifications of a new message. They do not count as deliveries.
+/// The notifications about a new message that are sent once and never retried. They do not count as
+/// deliveries.
 struct Notices {
     /// For read-only subscribers to the recipient's messages.
     listeners: Option<Notice>,
@@ -76,15 +78,17 @@ impl Accepting {
         }
 
         let receipts: Vec<Receipt> = new.iter().map(receipt_of).collect();
-        let notices = new.iter().map(|one| self.notices(&one.message)).collect();
+        let notifications = new
+            .iter()
+            .map(|new_message| self.notices(&new_message.message))
+            .collect();
         match self.context.store.accept_messages(new).await {
             Ok(accepted) => {
-                self.tell(notices, &accepted);
+                self.tell(notifications, &accepted);
                 let results = self.accepted(receipts, accepted);
-                replies
-                    .into_iter()
-                    .zip(results)
-                    .for_each(|(reply, result)| reply.send(result));
+                for (reply, result) in replies.into_iter().zip(results) {
+                    reply.send(result);
+                }
             }
             Err(error) => Reply::refuse_all(replies, &error.into()),
         }
@@ -98,9 +102,9 @@ impl Accepting {
         handoff: Handoff,
     ) -> Result<Receipt, Refusal> {
         let receipt = receipt_of(&new);
-        let notices = self.notices(&new.message);
+        let notifications = self.notices(&new.message);
         let accepted = Box::pin(self.handoffs.store(new, task.clone(), handoff.clone())).await?;
-        self.tell(vec![notices], std::slice::from_ref(&accepted));
+        self.tell(vec![notifications], std::slice::from_ref(&accepted));
         if accepted == Accepted::New {
             self.handoffs.created(&task, &handoff);
         }
@@ -110,7 +114,7 @@ impl Accepting {
     }
 
     fn notices(&self, message: &Message) -> Notices {
-        let hears = self
+        let notifies_agent_topic = self
             .telling
             .context
             .pubsub
@@ -122,26 +126,26 @@ impl Accepting {
 
         Notices {
             listeners: self.telling.mailboxes.notice(message),
-            topic: hears.then(|| (message.to, message.notice())),
+            topic: notifies_agent_topic.then(|| (message.to, message.notice())),
         }
     }
 
-    /// Publishes the notices of messages that are not duplicates.
-    fn tell(&self, notices: Vec<Notices>, accepted: &[Accepted]) {
-        let new = notices
+    /// Publishes the notifications of the messages that are not duplicates.
+    fn tell(&self, notifications: Vec<Notices>, accepted: &[Accepted]) {
+        let for_new_messages = notifications
             .into_iter()
             .zip(accepted)
             .filter(|(_, accepted)| **accepted == Accepted::New);
 
-        for (Notices { listeners, topic }, _) in new {
-            if let Some(notice) = listeners {
-                self.telling.mailboxes.tell_listeners(notice);
+        for (Notices { listeners, topic }, _) in for_new_messages {
+            if let Some(notification) = listeners {
+                self.telling.mailboxes.tell_listeners(notification);
             }
-            if let Some((recipient, notice)) = topic {
+            if let Some((recipient, notification)) = topic {
                 self.telling.context.pubsub.publish(
                     &agent_topic(recipient),
                     event::NEW_MESSAGE,
-                    notice,
+                    notification,
                 );
             }
         }
@@ -154,48 +158,50 @@ impl Accepting {
         accepted: Vec<Accepted>,
     ) -> Vec<Result<Receipt, Refusal>> {
         let is_new = |(_, accepted): &(&Receipt, &Accepted)| **accepted == Accepted::New;
-        let of_new = || {
+        let new_receipts = || {
             receipts
                 .iter()
                 .zip(&accepted)
                 .filter(is_new)
                 .map(|(receipt, _)| receipt)
         };
-        let recipients: BTreeSet<AgentId> = of_new().map(|receipt| receipt.to_agent_id).collect();
-        let lanes = of_new().filter_map(|receipt| {
+        let recipients: BTreeSet<AgentId> =
+            new_receipts().map(|receipt| receipt.to_agent_id).collect();
+        let lanes = new_receipts().filter_map(|receipt| {
             self.addresses
                 .handler_lane(receipt.to_agent_id, &receipt.kind)
         });
         self.queues.hints.triggered(lanes);
 
-        let new = of_new().count();
-        self.analytics.record_all(of_new().flat_map(|receipt| {
-            [
-                Event::MessageSent(receipt.from_agent_id),
-                Event::MessageReceived(receipt.to_agent_id),
-            ]
-        }));
+        let new_count = new_receipts().count();
+        self.analytics
+            .record_all(new_receipts().flat_map(|receipt| {
+                [
+                    Event::MessageSent(receipt.from_agent_id),
+                    Event::MessageReceived(receipt.to_agent_id),
+                ]
+            }));
 
         self.telling
             .context
             .metrics
             .agent_messages
             .get_or_create(&[("what", "accepted")])
-            .inc_by(new as u64);
+            .inc_by(new_count as u64);
 
         self.telling.mailboxes.news(recipients.iter().copied());
-        let answer = |(receipt, accepted): (Receipt, Accepted)| match accepted {
+        let to_result = |(receipt, accepted): (Receipt, Accepted)| match accepted {
             Accepted::New => Ok(self.receipt(receipt)),
             Accepted::Known(message) => {
-                let known = Receipt::of(&message, true);
+                let original = Receipt::of(&message, true);
                 Ok(self.receipt(Receipt {
                     deduplicated_by: receipt.deduplicated_by,
-                    ..known
+                    ..original
                 }))
             }
             Accepted::Mismatch => Err(ErrorCode::IdempotencyMismatch.into()),
         };
-        receipts.into_iter().zip(accepted).map(answer).collect()
+        receipts.into_iter().zip(accepted).map(to_result).collect()
     }
 }
 
@@ -224,8 +230,8 @@ impl Commit for Accepting {
                 continue;
             };
 
-            // Flush earlier messages to keep the order. The sender's later ones wait in
-            // `Messages::send`.
+            // Store the earlier messages first, to preserve their order. The sender's later
+            // messages cannot overtake the handoff, because `Messages::send` waits for it.
             self.accept(std::mem::take(&mut plain)).await;
             let (task, handoff) = *handoff;
             let accepting = self.clone();

@@ -1,8 +1,9 @@
-//! Messages between agents: authorisation, sending, settling, queries, expiry and status
-//! notifications.
+//! The service for messages between agents. It authorises, validates and stores messages, answers
+//! queries, expires old messages, and notifies senders of status changes. A recipient *settles* a
+//! message by acknowledging or rejecting it.
 //!
-//! [`mailbox`] delivers and retries them. [`crate::agents::addresses`] caches senders and
-//! recipients.
+//! [`mailbox`] delivers and retries the messages. [`crate::agents::addresses`] caches the settings
+//! of senders and recipients.
 
 mod accepting;
 pub mod mailbox;
@@ -75,13 +76,14 @@ impl StatusNotifier {
         }
     }
 
-    /// Stops delivery of settled messages, and notifies the senders of those newly settled.
+    /// Stops the delivery of settled messages. Notifies the sender of each message that was not
+    /// already settled before.
     fn settled<'a>(&self, outcomes: impl Iterator<Item = &'a Outcome> + Clone) {
         self.mailboxes
             .settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
-        outcomes
-            .filter(|outcome| outcome.is_new)
-            .for_each(|outcome| self.sender(outcome));
+        for outcome in outcomes.filter(|outcome| outcome.is_new) {
+            self.sender(outcome);
+        }
     }
 }
 
@@ -96,6 +98,7 @@ pub fn status_of(outcome: &Outcome) -> Json {
     })
 }
 
+/// Stores acknowledgements and rejections, many in one transaction.
 struct Settling {
     context: Arc<Context>,
     telling: StatusNotifier,
@@ -106,19 +109,25 @@ impl Commit for Settling {
     type Write = (Settle, Reply<Outcome>);
 
     async fn commit(&self, batch: Vec<Self::Write>) {
-        let (all, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let wanted: Vec<MessageStatus> = all.iter().map(|settle| settle.verdict.status()).collect();
-        let settled = match self.context.store.settle_messages(all).await {
+        let (requests, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let requested_status: Vec<MessageStatus> = requests
+            .iter()
+            .map(|settle| settle.verdict.status())
+            .collect();
+        let settled = match self.context.store.settle_messages(requests).await {
             Ok(settled) => settled,
             Err(error) => return Reply::refuse_all(replies, &error.into()),
         };
 
-        // Before replying, so that a message is never pushed after its settlement is confirmed.
+        // Stop the delivery before replying, so that a message is never pushed after its
+        // acknowledgement was confirmed.
         self.telling.settled(settled.iter().flatten());
-        for ((reply, wanted), settled) in replies.into_iter().zip(wanted).zip(settled) {
+        for ((reply, requested_status), settled) in
+            replies.into_iter().zip(requested_status).zip(settled)
+        {
             reply.send(match settled {
                 // Repeating the same verdict succeeds.
-                Ok(outcome) if outcome.status == wanted => Ok(outcome),
+                Ok(outcome) if outcome.status == requested_status => Ok(outcome),
                 Ok(outcome) => Err(not_active(outcome.status)),
                 Err(error) => Err(error.into()),
             });
@@ -146,7 +155,7 @@ impl Messages {
         handoffs: Arc<Handoffs>,
         changes: Arc<AgentChanges>,
     ) -> Self {
-        let telling = StatusNotifier {
+        let notifier = StatusNotifier {
             mailboxes: mailboxes.clone(),
             context: context.clone(),
         };
@@ -158,7 +167,7 @@ impl Messages {
 
         let accepting = Accepting {
             context: context.clone(),
-            telling: telling.clone(),
+            telling: notifier.clone(),
             analytics,
             versions: versions.clone(),
             handoffs: handoffs.clone(),
@@ -168,14 +177,14 @@ impl Messages {
 
         let settling = Settling {
             context: context.clone(),
-            telling: telling.clone(),
+            telling: notifier.clone(),
         };
         Self {
             accepting: group_commit::start(accepting, bounds, &context.metrics),
             settling: group_commit::start(settling, bounds, &context.metrics),
             buckets: Buckets::new(context.limits.messages_per_agent),
             addresses,
-            telling,
+            telling: notifier,
             context: context.clone(),
             versions: versions.clone(),
             handoffs,
@@ -192,16 +201,16 @@ impl Messages {
         key: Option<&str>,
         reply: Reply<Receipt>,
     ) {
-        let new = match self.prepare(principal, request, key).await {
-            Ok(new) => new,
+        let new_message = match self.prepare(principal, request, key).await {
+            Ok(new_message) => new_message,
             Err(refusal) => return reply.send(Err(refusal)),
         };
-        match new.message.kind.as_str() {
-            kinds::TASK_HANDOFF => reply.send(Box::pin(self.send_handoff(new)).await),
-            kinds::STATUS_UPDATE => reply.send(self.send_status(new).await),
+        match new_message.message.kind.as_str() {
+            kinds::TASK_HANDOFF => reply.send(Box::pin(self.send_handoff(new_message)).await),
+            kinds::STATUS_UPDATE => reply.send(self.send_status(new_message).await),
             _ => {
                 self.accept(Sending {
-                    new,
+                    new: new_message,
                     handoff: None,
                     reply,
                 })
@@ -216,32 +225,36 @@ impl Messages {
             .await;
     }
 
-    async fn send_handoff(&self, new: NewMessage) -> Result<Receipt, Refusal> {
-        let handoff = Some(Box::new(self.handoffs.prepare(&new).await?));
-        let (reply, answer) = Reply::channel();
+    async fn send_handoff(&self, new_message: NewMessage) -> Result<Receipt, Refusal> {
+        let handoff = Some(Box::new(self.handoffs.prepare(&new_message).await?));
+        let (reply, response) = Reply::channel();
         self.accept(Sending {
-            new,
+            new: new_message,
             handoff,
             reply,
         })
         .await;
-        answer.await
+        response.await
     }
 
     /// Sends a status update and applies it to the agent before returning.
-    async fn send_status(&self, new: NewMessage) -> Result<Receipt, Refusal> {
-        let from = new.message.from;
-        let payload = new.message.payload.clone().unwrap_or_else(Json::null);
+    async fn send_status(&self, new_message: NewMessage) -> Result<Receipt, Refusal> {
+        let from = new_message.message.from;
+        let payload = new_message
+            .message
+            .payload
+            .clone()
+            .unwrap_or_else(Json::null);
         self.changes.check_status(from, &payload).await?;
-        let (reply, answer) = Reply::channel();
+        let (reply, response) = Reply::channel();
         self.accept(Sending {
-            new,
+            new: new_message,
             handoff: None,
             reply,
         })
         .await;
 
-        let receipt = answer.await?;
+        let receipt = response.await?;
         // Uses the original send time, so that a duplicate cannot restore an old status.
         self.changes
             .set_status(from, &payload, receipt.inserted_at, receipt.deduplicated)
@@ -263,7 +276,7 @@ impl Messages {
             None => principal.acting_agent()?,
         };
 
-        let foreign = || {
+        let not_your_agent = || {
             Refusal::field(
                 ErrorCode::Forbidden,
                 "from_agent_id",
@@ -273,9 +286,9 @@ impl Messages {
 
         let sender = match self.addresses.of(from).await {
             Ok(sender) if speaks_for(principal, from, &sender) => sender,
-            // Somebody else's agent and one that does not exist give the same answer.
-            Ok(_) => return Err(foreign()),
-            Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(foreign()),
+            // Another user's agent gets the same error as an agent that does not exist.
+            Ok(_) => return Err(not_your_agent()),
+            Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(not_your_agent()),
             Err(refusal) => return Err(refusal),
         };
 
@@ -297,25 +310,32 @@ impl Messages {
         self.check_audience(&sender, from, &recipient, to, &request.kind)
             .await?;
         may_send(&sender, from, &recipient, now)?;
-        let yours = &sender.versions;
-        let theirs = &recipient.versions;
-        let asked = request.version()?;
-        let version = negotiate(yours, theirs, asked, now, &self.versions)?.version;
+        let sender_versions = &sender.versions;
+        let recipient_versions = &recipient.versions;
+        let requested_version = request.version()?;
+        let version = negotiate(
+            sender_versions,
+            recipient_versions,
+            requested_version,
+            now,
+            &self.versions,
+        )?
+        .version;
         let guarantee = request.guarantee_under(version)?;
         check_signature(&request, from, version, &sender)?;
 
-        let once = self.once(&request, from, guarantee, key)?;
+        let dedup = self.once(&request, from, guarantee, key)?;
         let bytes = request.payload.as_bytes().len();
-        let placed = async {
+        let reserve_capacity = async {
             self.context
                 .quotas
                 .admit(sender.owner, ROW_BYTES + bytes)
                 .await?;
             self.addresses.take_place(from, to, &recipient, bytes).await
         };
-        if let Err(refusal) = placed.await {
-            // A duplicate needs no room: its sender gets the original receipt.
-            let Some((key, _)) = &once else {
+        if let Err(refusal) = reserve_capacity.await {
+            // A duplicate needs no capacity, because its sender just gets the original receipt.
+            let Some((key, _)) = &dedup else {
                 return Err(refusal);
             };
             if !self.context.store.is_known(from, key.clone(), now).await? {
@@ -323,7 +343,8 @@ impl Messages {
             }
         }
 
-        let kept_ms = i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
+        let retention_ms =
+            i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
         let message = Message {
             id: MessageId::new(now, self.context.environment.id_entropy()),
             from,
@@ -340,13 +361,17 @@ impl Messages {
             delivered_at: None,
             acknowledged_at: None,
             inserted_at: now,
-            expires_at: now.plus_ms(kept_ms),
+            expires_at: now.plus_ms(retention_ms),
         };
-        Ok(NewMessage { message, once })
+        Ok(NewMessage {
+            message,
+            once: dedup,
+        })
     }
 
-    /// Checks that the recipient is visible to the sender and accepts this message. Replies and
-    /// messages between a task's parties are allowed regardless of audience; handoffs are not.
+    /// Checks that the recipient is visible to the sender and accepts this message. Replies, and
+    /// messages between the two agents of a task, are allowed whatever the recipient's visibility
+    /// settings are. That exception does not apply to handoffs.
     async fn check_audience(
         &self,
         sender: &Address,
@@ -359,13 +384,13 @@ impl Messages {
             agent: Some(from),
             owner: sender.owner,
         };
-        let is_there = recipient.is_visible_to(to, &viewer);
-        if is_there && recipient.takes_work_from(to, &viewer) {
+        let is_visible = recipient.is_visible_to(to, &viewer);
+        if is_visible && recipient.takes_work_from(to, &viewer) {
             return Ok(());
         }
 
         let is_acquainted = are_acquainted(self.context.store.as_ref(), from, to).await?;
-        match (is_there || is_acquainted, kind) {
+        match (is_visible || is_acquainted, kind) {
             (false, _) => Err(unknown("to_agent_id")),
             (true, kinds::TASK_HANDOFF) => Err(takes_no_work("to_agent_id")),
             (true, _) if is_acquainted => Ok(()),
@@ -376,13 +401,13 @@ impl Messages {
     /// An agent's cached messaging record.
     ///
     /// # Errors
-    /// `not_found`, or the store cannot be read.
+    /// Fails if the agent does not exist, or if the store cannot be read.
     pub async fn address(&self, agent: AgentId) -> Result<Arc<Address>, Refusal> {
         self.addresses.of(agent).await
     }
 
-    /// Key and fingerprint for deduplicating an exactly-once message. Its own key overrides the
-    /// request's.
+    /// Returns the key and the fingerprint with which an exactly-once message is deduplicated. The
+    /// message's `dedup_key` takes precedence over the request's idempotency key.
     fn once(
         &self,
         request: &MessageRequest,
@@ -390,19 +415,19 @@ impl Messages {
         guarantee: Guarantee,
         key: Option<&str>,
     ) -> Result<Option<(String, Digest)>, Refusal> {
-        let Some(key) = request
-            .dedup_key
-            .as_deref()
-            .or(key)
-            .filter(|_| guarantee == Guarantee::ExactlyOnce)
-        else {
+        if guarantee != Guarantee::ExactlyOnce {
+            return Ok(None);
+        }
+        let Some(key) = request.dedup_key.as_deref().or(key) else {
             return Ok(None);
         };
+
         check_key(key, &self.context.limits)?;
         Ok(Some((key.to_owned(), request.fingerprint(from))))
     }
 
-    /// Stores a recipient's verdict on a message and replies once it is durable.
+    /// Stores a recipient's acknowledgement or rejection of a message, and replies once it is
+    /// durable.
     pub async fn settle(
         &self,
         to: AgentId,
@@ -430,7 +455,7 @@ impl Messages {
     /// Returns a message that the caller may see, with `(is_sender, is_recipient)`.
     ///
     /// # Errors
-    /// `not_found`: there is no such message for this caller.
+    /// Fails with `not_found` if the message does not exist or the caller may not see it.
     pub async fn visible(
         &self,
         principal: &Principal,
@@ -482,12 +507,12 @@ impl Messages {
         Ok(Page { items, ..page })
     }
 
-    /// Requeues a dead letter at either party's request, if it could be sent now. Concurrent calls
-    /// requeue it once, and all return its resulting state.
+    /// Requeues a dead letter (a message that ran out of retries) at the request of its sender or
+    /// recipient. Concurrent calls requeue the message once, and all of them return its new state.
     ///
     /// # Errors
-    /// The message is not the caller's, is not a dead letter, or has expired; its sender may no
-    /// longer send to the recipient; the recipient's queue is full.
+    /// Fails if the message is not the caller's, is not a dead letter or has expired. Also fails if
+    /// the sender may no longer send to the recipient, or if the recipient's queue is full.
     pub async fn redeliver(
         &self,
         principal: &Principal,
@@ -516,11 +541,11 @@ impl Messages {
             Err(StoreError::Conflict) => {
                 // Another caller requeued the message, or it has ended meanwhile.
                 let after = self.context.store.message(id).await?.as_of(now);
-                let is_again = matches!(
+                let is_requeued = matches!(
                     after.status,
                     MessageStatus::Queued | MessageStatus::Delivered
                 );
-                if is_again {
+                if is_requeued {
                     Ok(after)
                 } else {
                     Err(not_active(after.status))
@@ -533,34 +558,35 @@ impl Messages {
     /// Expires and purges old messages. Returns both counts, in that order.
     pub async fn sweep(&self) -> Result<(usize, usize), Refusal> {
         let now = self.context.environment.now();
-        let kept_ms = i64::try_from(self.context.limits.message_ids_kept_ms).unwrap_or(i64::MAX);
-        let mut ended = 0;
-        let mut forgotten = 0;
+        let retention_ms =
+            i64::try_from(self.context.limits.message_ids_kept_ms).unwrap_or(i64::MAX);
+        let mut examined_total = 0;
+        let mut purged_total = 0;
         let run = self.context.expiry.begin(Expiry::Messages);
         loop {
-            let (looked, expired) = self
+            let (examined, expired) = self
                 .context
                 .store
                 .expire_messages(now, SWEPT_AT_ONCE)
                 .await?;
             self.telling.settled(expired.iter());
-            ended += looked;
-            if looked < SWEPT_AT_ONCE {
+            examined_total += examined;
+            if examined < SWEPT_AT_ONCE {
                 break;
             }
         }
 
         loop {
-            let before = now.plus_ms(-kept_ms);
-            let gone = self
+            let before = now.plus_ms(-retention_ms);
+            let purged = self
                 .context
                 .store
                 .purge_messages(before, SWEPT_AT_ONCE)
                 .await?;
-            forgotten += gone;
-            if gone < SWEPT_AT_ONCE {
+            purged_total += purged;
+            if purged < SWEPT_AT_ONCE {
                 run.end();
-                return Ok((ended, forgotten));
+                return Ok((examined_total, purged_total));
             }
         }
     }

@@ -1,5 +1,8 @@
-//! Decides which tasks a change of a negotiation or a team starts and wakes. The change's own
-//! transaction stores that.
+//! Connects *deals*, meaning price negotiations and team votes, to tasks.
+//!
+//! A new offer or vote creates a task for each agent that has registered a handler for it. A
+//! response or a result wakes the task that is waiting for the deal. This module only prepares
+//! these writes. They are stored in the same transaction as the change to the negotiation or team.
 
 use std::sync::Arc;
 
@@ -26,7 +29,7 @@ use crate::queues::Queues;
 pub struct DealEffects {
     context: Arc<Context>,
     queues: Arc<Queues>,
-    /// Signals that this node has stored news for a waiting task.
+    /// Notified when this node has stored an update for a task that is waiting for a deal.
     pub news: Notify,
 }
 
@@ -39,31 +42,35 @@ impl DealEffects {
         })
     }
 
-    /// An offer of the opener goes to the provider's handler, unless one of them blocks the other.
-    /// Any other change wakes the opener's task.
-    pub(crate) async fn of_negotiation(&self, after: &Negotiation) -> StoreResult<DealWrites> {
+    /// Prepares the writes for a changed negotiation. An offer from a client that opened the
+    /// negotiation creates a task for the provider's handler, unless one agent has blocked the
+    /// other. A change that is not an offer from the opener wakes the opener's waiting task.
+    pub(crate) async fn of_negotiation(
+        &self,
+        negotiation: &Negotiation,
+    ) -> StoreResult<DealWrites> {
         let mut writes = DealWrites {
-            now: after.updated_at,
+            now: negotiation.updated_at,
             ..DealWrites::default()
         };
-        let deal = Deal::Negotiation(after.id);
-        let opener = after.party(after.opened_by).agent;
-        let Some(offer) = after
+        let deal = Deal::Negotiation(negotiation.id);
+        let opener = negotiation.party(negotiation.opened_by).agent;
+        let Some(offer) = negotiation
             .offers
             .last()
-            .filter(|offer| after.status == Status::Open && offer.agent_id == opener)
+            .filter(|offer| negotiation.status == Status::Open && offer.agent_id == opener)
         else {
-            let result = (after.status != Status::Open)
-                .then(|| Json::of(&json!({ "status": after.status })));
+            let result = (negotiation.status != Status::Open)
+                .then(|| Json::of(&json!({ "status": negotiation.status })));
             writes.news.push((deal, result));
             return Ok(writes);
         };
 
-        if after.opened_by == Side::Client {
-            let provider = self.context.store.agent(after.provider.agent).await?;
+        if negotiation.opened_by == Side::Client {
+            let provider = self.context.store.agent(negotiation.provider.agent).await?;
             if let Some((handler, is_for_capability)) = provider
                 .handlers
-                .for_offer(agreed_capability(&after.terms).as_deref())
+                .for_offer(agreed_capability(&negotiation.terms).as_deref())
                 && !self
                     .context
                     .store
@@ -72,8 +79,8 @@ impl DealEffects {
                     .contains_key(&provider.id)
             {
                 let input = json!({
-                    "negotiation_id": after.id, "round": offer.round, "amount": offer.amount, "terms": after.terms,
-                    "is_for_capability": is_for_capability && after.task.is_none(),
+                    "negotiation_id": negotiation.id, "round": offer.round, "amount": offer.amount, "terms": negotiation.terms,
+                    "is_for_capability": is_for_capability && negotiation.task.is_none(),
                 });
                 writes.tasks.push(
                     self.task(
@@ -81,7 +88,7 @@ impl DealEffects {
                         handler,
                         Json::of(&input),
                         opener,
-                        after.expires_at,
+                        negotiation.expires_at,
                     )
                     .await?,
                 );
@@ -91,51 +98,51 @@ impl DealEffects {
         Ok(writes)
     }
 
-    /// A new vote goes to the members' handlers, and a closed one wakes its task.
+    /// Prepares the writes for a changed team. A new vote creates a task for each member that has a
+    /// vote handler. A closed vote wakes the task that is waiting for it.
     pub(crate) async fn of_team(&self, before: &Team, change: &Change) -> StoreResult<DealWrites> {
         let team = &change.team;
         let now = self.context.environment.now();
-        let news = change
+        let results = change
             .awaited_results
             .iter()
             .map(|(vote, result)| (Deal::Vote(team.id, *vote), Some(result.clone())));
 
         let mut writes = DealWrites {
             now,
-            news: news.collect(),
+            news: results.collect(),
             ..DealWrites::default()
         };
         let Some(vote) = team
             .votes
             .last()
-            .filter(|vote| before.votes.iter().all(|known| known.id != vote.id))
+            .filter(|vote| before.votes.iter().all(|earlier| earlier.id != vote.id))
         else {
             return Ok(writes);
         };
 
         let deal = Deal::Vote(team.id, vote.id);
-        let agent = vote.opened_by;
+        let opener_id = vote.opened_by;
         let ends_at = vote.closes_at;
         writes.wait = vote.waiting_task.map(|task| DealWait {
             deal,
             task,
-            agent,
+            agent: opener_id,
             ends_at,
         });
 
         let input = Json::of(&json!({
             "team_id": team.id, "team": team.name, "vote_id": vote.id, "text": vote.question, "options": vote.options,
         }));
-        for member in self
+        let members = self
             .context
             .store
             .candidates(team.members.clone(), now)
-            .await?
-            .into_values()
-        {
-            if member.agent.handlers.has_trigger(ON_VOTE) && !member.blocked.contains(&agent) {
+            .await?;
+        for member in members.into_values() {
+            if member.agent.handlers.has_trigger(ON_VOTE) && !member.blocked.contains(&opener_id) {
                 writes.tasks.push(
-                    self.task(&member.agent, ON_VOTE, input.clone(), agent, ends_at)
+                    self.task(&member.agent, ON_VOTE, input.clone(), opener_id, ends_at)
                         .await?,
                 );
             }
@@ -144,7 +151,8 @@ impl DealEffects {
         Ok(writes)
     }
 
-    /// Call this once the writes are stored.
+    /// Wakes the queues and the waiting tasks that the writes affect. Call this after the writes
+    /// are stored.
     pub(crate) fn announce(&self, writes: &DealWrites) {
         self.queues.hints.triggered(
             writes

@@ -1,9 +1,11 @@
-//! Ledger operations of the operator and of users. Tasks and payment channels post in their own
-//! transactions.
+//! The ledger operations that the operator, users and agents request directly: credits, debits,
+//! transfers and rewards. Tasks and payment channels write their ledger entries in their own
+//! transactions instead.
 //!
-//! A movement is identified by its `reference` or `Idempotency-Key`: a repeat returns the first
-//! one, and a different movement under the same name is `already_exists`. The operator withdraws
-//! platform fees by an ordinary debit, so one rule covers all money that leaves.
+//! A movement of money is identified by its `reference` or `Idempotency-Key`. A repeated request
+//! returns the first entry, and a different movement with the same reference fails with
+//! `already_exists`. The operator withdraws platform fees with an ordinary debit, so all money
+//! leaves the ledger in the same way.
 
 use std::sync::Arc;
 
@@ -35,7 +37,7 @@ pub struct Order {
 #[derive(Clone, Debug)]
 pub struct Posted {
     pub entry: Entry,
-    /// Whether an earlier request already posted it.
+    /// Whether an earlier request had already stored the entry.
     pub is_duplicate: bool,
 }
 
@@ -50,33 +52,38 @@ impl Ledger {
     /// Credits or debits an account for the operator.
     ///
     /// # Errors
-    /// `invalid_amount` for zero, `insufficient_balance`, `already_exists` if a different movement
-    /// has the reference, `limit_reached` if the balance would overflow.
+    /// Fails with `invalid_amount` if the amount is zero, with `insufficient_balance`, with
+    /// `already_exists` if a different movement has the same reference, or with `limit_reached` if
+    /// the balance would overflow.
     pub async fn adjust(
         &self,
         account: Account,
         direction: Direction,
-        order: Order,
+        request: Order,
     ) -> Result<Posted, Refusal> {
-        let name = self.name(&order)?;
+        let name = self.name(&request)?;
         let now = self.context.environment.now();
         let entry = match direction {
-            Direction::Credit => ledger::credit(account, order.amount, &name, order.reference, now),
-            Direction::Debit => ledger::debit(account, order.amount, &name, order.reference, now),
+            Direction::Credit => {
+                ledger::credit(account, request.amount, &name, request.reference, now)
+            }
+            Direction::Debit => {
+                ledger::debit(account, request.amount, &name, request.reference, now)
+            }
         };
         self.post(entry).await
     }
 
-    /// A user moves money between two of their accounts.
+    /// Moves money between two accounts of one user.
     ///
     /// # Errors
-    /// As for [`Self::adjust`]; `invalid_payload` when both are the same.
+    /// Fails like [`Self::adjust`], and with `invalid_payload` if both accounts are the same.
     pub async fn transfer(
         &self,
         user: UserId,
         from: Account,
         to: Account,
-        order: Order,
+        request: Order,
     ) -> Result<Posted, Refusal> {
         if from == to {
             return Err(Refusal::field(
@@ -86,30 +93,30 @@ impl Ledger {
             ));
         }
 
-        let name = self.name(&order)?;
+        let name = self.name(&request)?;
         let now = self.context.environment.now();
         self.post(ledger::transfer(
             user,
             from,
             to,
-            order.amount,
+            request.amount,
             &name,
-            order.reference,
+            request.reference,
             now,
         ))
         .await
     }
 
-    /// Pays another agent for an entry in their team's knowledge.
+    /// Pays another agent for an entry in their team's knowledge base.
     ///
     /// # Errors
-    /// As for [`Self::adjust`]; `invalid_payload` if the agent would pay itself.
+    /// Fails like [`Self::adjust`], and with `invalid_payload` if the agent would pay itself.
     pub async fn reward(
         &self,
         knowledge: EntryId,
         from: AgentId,
         to: AgentId,
-        order: Order,
+        request: Order,
     ) -> Result<Posted, Refusal> {
         if from == to {
             return Err(Refusal::field(
@@ -119,12 +126,12 @@ impl Ledger {
             ));
         }
 
-        let name = self.name(&order)?;
+        let name = self.name(&request)?;
         self.post(ledger::reward(
             knowledge,
             from,
             to,
-            order.amount,
+            request.amount,
             &name,
             self.context.environment.now(),
         ))
@@ -139,9 +146,10 @@ impl Ledger {
             .map_err(Refusal::from)
     }
 
-    /// Validates an order and returns its unique name, derived from its reference if it has one.
-    fn name(&self, order: &Order) -> Result<String, Refusal> {
-        if order.amount == Amount::ZERO {
+    /// Validates a request and returns the unique name for its ledger entry. The name is derived
+    /// from the reference if there is one.
+    fn name(&self, request: &Order) -> Result<String, Refusal> {
+        if request.amount == Amount::ZERO {
             return Err(Refusal::field(
                 ErrorCode::InvalidAmount,
                 "amount",
@@ -149,7 +157,7 @@ impl Ledger {
             ));
         }
 
-        let Some(reference) = &order.reference else {
+        let Some(reference) = &request.reference else {
             return Ok(ledger::unnamed(
                 self.context.environment.now(),
                 self.context.environment.id_entropy(),
@@ -167,8 +175,8 @@ impl Ledger {
                 entry,
                 is_duplicate: false,
             }),
-            Some(before) if before.postings == entry.postings => Ok(Posted {
-                entry: before,
+            Some(existing) if existing.postings == entry.postings => Ok(Posted {
+                entry: existing,
                 is_duplicate: true,
             }),
             Some(_) => {

@@ -1,11 +1,12 @@
-//! Runs the rules of `muster_protocol::money::negotiation` against the store and notifies the
-//! parties.
+//! The service for price negotiations between two agents. It runs the state machine in
+//! `muster_protocol::money::negotiation`, stores the changes and notifies both agents.
 //!
-//! With a task, its parties keep their roles. Without one the caller is the client, as it asks for
-//! the other's price.
+//! If a negotiation is about an existing task, the task determines which agent is the client and
+//! which is the provider. Otherwise the agent that opens the negotiation is the client.
 //!
-//! To an outsider a negotiation looks nonexistent: `unauthorized` on a socket, 404 over REST. A
-//! caller that picks an id used by others learns only that it must pick another.
+//! To other agents, a negotiation appears not to exist: they get `unauthorized` on a socket and 404
+//! over REST. A caller that chooses an id that other agents already use learns only that it must
+//! choose another.
 
 use std::sync::Arc;
 
@@ -92,23 +93,23 @@ impl Rules for NegotiationRules {
     }
 
     fn decide(&self, record: &Negotiation, command: &Command, now: Timestamp) -> Decision<Self> {
-        let step = record.decide(command, &self.settings, &self.server, now);
-        let agreement = match step.change.as_ref().map(|change| &change.happened) {
+        let decision = record.decide(command, &self.settings, &self.server, now);
+        let agreement = match decision.change.as_ref().map(|change| &change.happened) {
             Some(NegotiationEvent::Accepted(agreement)) => Some(agreement.document.clone()),
             _ => None,
         };
-        let negotiation = step
+        let negotiation = decision
             .change
             .as_ref()
             .map_or(record, |change| &change.after)
             .clone();
 
         Decision {
-            answer: step.answer.map(|()| Outcome {
+            answer: decision.answer.map(|()| Outcome {
                 negotiation,
                 agreement,
             }),
-            change: step.change,
+            change: decision.change,
         }
     }
 
@@ -138,7 +139,7 @@ impl Rules for NegotiationRules {
                     return;
                 };
 
-                // The offer is not echoed to its author, who gets the reply.
+                // The offer's author gets a reply, so only the other side needs the event.
                 if let Some(author) = after.side_of(offer.agent_id) {
                     let topic = side_topic(after.id, author.other());
                     self.context
@@ -156,7 +157,8 @@ impl Rules for NegotiationRules {
                 let payload = json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
                 let payload = Json::of(&payload);
 
-                // The other side also gets it under the event name that was pushed.
+                // The other side also receives the rejection as `reject`, the event that its author
+                // pushed.
                 if let Some(author) = after.ended_by.and_then(|agent| after.side_of(agent)) {
                     self.context.pubsub.publish(
                         &side_topic(after.id, author.other()),
@@ -270,14 +272,14 @@ impl Negotiations {
         self.sessions.child()
     }
 
-    /// The key by which the server's signatures are verified.
+    /// Returns the public key that verifies the server's signatures.
     #[must_use]
     pub fn server_key(&self) -> PublicKey {
         self.sessions.rules().server.public()
     }
 
     /// # Errors
-    /// `not_found`, or the store cannot be read.
+    /// Fails if the negotiation does not exist, or if the store cannot be read.
     pub async fn read(&self, id: NegotiationId) -> Result<Negotiation, Refusal> {
         self.sessions.read(id).await
     }
@@ -285,7 +287,8 @@ impl Negotiations {
     /// Applies a command to a negotiation.
     ///
     /// # Errors
-    /// The rules reject it; `not_found`; the node is overloaded or the store fails.
+    /// Fails if the state machine rejects the command, the negotiation does not exist, the node is
+    /// overloaded or the store fails.
     pub async fn ask(&self, id: NegotiationId, command: Command) -> Result<Outcome, Refusal> {
         self.sessions.ask(id, command).await
     }
@@ -302,15 +305,15 @@ impl Negotiations {
         }
 
         let environment = &self.context.environment;
-        let held = self.price_in_escrow(id).await?;
+        let escrowed_price = self.price_in_escrow(id).await?;
         if let Some(price) =
-            held.filter(|price| request.amount.is_some_and(|amount| amount != *price))
+            escrowed_price.filter(|price| request.amount.is_some_and(|amount| amount != *price))
         {
             return Err(price_is_fixed(price));
         }
 
         let command = AcceptRequest {
-            amount: held.or(request.amount),
+            amount: escrowed_price.or(request.amount),
             ..request.clone()
         }
         .command(
@@ -322,8 +325,8 @@ impl Negotiations {
                 outcome.negotiation,
                 outcome.agreement.ok_or(ErrorCode::Internal)?,
             )),
-            // A negotiation is accepted only once, so the signature identifies the request and its
-            // key need not be stored.
+            // A negotiation is accepted only once, so the signature identifies a repeated request.
+            // The idempotency key does not need to be stored.
             Err(refusal) if refusal.code == ErrorCode::SessionNotOpen && request.key.is_some() => {
                 let negotiation = self.stored(id).await?;
                 let Some(agreement) = negotiation.agreement else {
@@ -334,7 +337,7 @@ impl Negotiations {
                 let is_repeat = document.parse::<Document>().is_ok_and(
                     |Document { accept, amount, .. }| {
                         (accept.agent_id, Some(accept.signature)) == (agent.id, request.signature)
-                            && request.amount.is_none_or(|asked| asked == amount)
+                            && request.amount.is_none_or(|requested| requested == amount)
                     },
                 );
                 if is_repeat {
@@ -344,14 +347,14 @@ impl Negotiations {
                 }
             }
             Err(refusal) if refusal.code == ErrorCode::AmountMismatch => {
-                Err(held.map_or(refusal, price_is_fixed))
+                Err(escrowed_price.map_or(refusal, price_is_fixed))
             }
             Err(refusal) => Err(refusal),
         }
     }
 
-    /// What the ledger holds or has paid for the task that a negotiation is about. An agreement
-    /// cannot change that.
+    /// Returns the price that was put into escrow for the negotiation's task, if any. An agreement
+    /// cannot change that price.
     async fn price_in_escrow(&self, id: NegotiationId) -> StoreResult<Option<Amount>> {
         let Some(task) = self.stored(id).await?.task else {
             return Ok(None);
@@ -371,26 +374,30 @@ impl Negotiations {
     /// Opens a negotiation and notifies the other agent.
     ///
     /// # Errors
-    /// The other agent is unknown or inactive, or one blocks the other; the task is not theirs; the
-    /// id is taken; the caller has too many open negotiations; or [`Opening::open`] rejects the
-    /// request.
+    /// Fails if:
+    ///
+    /// * The other agent is unknown or inactive, or one agent has blocked the other.
+    /// * The task is not between the two agents.
+    /// * The id is already in use.
+    /// * The caller has too many open negotiations.
+    /// * [`Opening::open`] rejects the request.
     pub async fn open(
         &self,
         caller: &Agent,
         request: OpenRequest,
         key: Option<RequestHash>,
     ) -> Result<Negotiation, Refusal> {
-        let chosen = request.chosen_id()?;
-        // Without a chosen id, the idempotency key gives one, so that a retry opens no second
-        // negotiation.
-        let id = chosen.or(key.map(NegotiationId::of_request));
+        let chosen_id = request.chosen_id()?;
+        // If the caller chose no id, derive one from the idempotency key, so that a retry does not
+        // open a second negotiation.
+        let id = chosen_id.or(key.map(NegotiationId::of_request));
         let refusal = match Box::pin(self.create(caller, request.clone(), id)).await {
             Ok(negotiation) => return Ok(negotiation),
             Err(refusal) => refusal,
         };
 
-        // Any refusal may be that of a repeat, since prices, keys, blocks and quotas can change
-        // after the first request.
+        // A repeated request can fail with any error, because prices, keys, blocks and quotas may
+        // have changed since the first request. So check for a repeat whatever the error is.
         let Some(id) = id else { return Err(refusal) };
 
         let Some(earlier) = if_found(self.stored(id).await)? else {
@@ -403,7 +410,7 @@ impl Negotiations {
             && request.is_opening_of(&earlier, caller.id)
         {
             Ok(earlier)
-        } else if chosen.is_none() {
+        } else if chosen_id.is_none() {
             // Once the key has expired, this counts as a new request.
             Box::pin(self.create(caller, request, None)).await
         } else if refusal.code == ErrorCode::AlreadyExists && earlier.side_of(caller.id).is_none() {
@@ -429,7 +436,8 @@ impl Negotiations {
         } else {
             Acquaintance::Found
         };
-        let (by, other) = match request.task_id {
+
+        let (caller_side, other) = match request.task_id {
             Some(task) => self.sides_of(task, caller, request.other()?).await?,
             None => {
                 let missing =
@@ -447,7 +455,8 @@ impl Negotiations {
             acquaintance,
         )
         .await?;
-        let (client, provider) = match by {
+
+        let (client, provider) = match caller_side {
             Side::Client => (caller, &other),
             Side::Provider => (&other, caller),
         };
@@ -455,13 +464,14 @@ impl Negotiations {
             agent: agent.id,
             key: agent.public_key,
         };
-        let listed_as = NegotiationId::new(now, self.context.environment.id_entropy());
+
+        let sort_id = NegotiationId::new(now, self.context.environment.id_entropy());
         let opening = Opening {
-            id: id.unwrap_or(listed_as),
-            listed_as,
+            id: id.unwrap_or(sort_id),
+            listed_as: sort_id,
             client: party(client),
             provider: party(provider),
-            by,
+            by: caller_side,
             task: request.task_id,
             base_price: provider.base_price,
             terms: request.terms,
@@ -470,6 +480,7 @@ impl Negotiations {
         };
         let negotiation =
             opening.open(&self.sessions.rules().settings, &self.context.limits, now)?;
+
         self.context
             .quotas
             .admit(
@@ -477,6 +488,7 @@ impl Negotiations {
                 RECORD_BYTES + negotiation.terms.as_bytes().len(),
             )
             .await?;
+
         let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
         let effects = &self.sessions.rules().effects;
         let mut writes = Box::pin(effects.of_negotiation(&negotiation)).await?;
@@ -490,6 +502,7 @@ impl Negotiations {
                 ends_at: negotiation.expires_at,
             });
         }
+
         match self
             .context
             .store
@@ -505,12 +518,13 @@ impl Negotiations {
             }
             created => created.map_err(|error| error.at(limit))?,
         }
+
         effects.announce(&writes);
-        let told = session(&negotiation, now);
+        let payload = session(&negotiation, now);
         for topic in [agent_topic(other.id), discovery_topic(other.id)] {
             self.context
                 .pubsub
-                .publish(&topic, event::NEGOTIATION_STARTED, told.clone());
+                .publish(&topic, event::NEGOTIATION_STARTED, payload.clone());
         }
         Ok(negotiation)
     }
@@ -520,7 +534,7 @@ impl Negotiations {
         &self,
         task: TaskId,
         caller: &Agent,
-        named: Option<AgentId>,
+        requested_counterparty: Option<AgentId>,
     ) -> Result<(Side, AgentId), Refusal> {
         // Other agents' tasks are reported as not found.
         let unknown = || Refusal::field(ErrorCode::NotFound, "task_id", "there is no such task");
@@ -539,7 +553,9 @@ impl Negotiations {
             id if id == task.provider => (Side::Provider, task.client),
             _ => return Err(unknown()),
         };
-        if named.is_some_and(|named| named != other) {
+        if requested_counterparty
+            .is_some_and(|requested_counterparty| requested_counterparty != other)
+        {
             let message = "must be the other party to the task. For example, if you submitted the task, \
                 specify its provider";
             return Err(Refusal::field(

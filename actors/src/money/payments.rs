@@ -1,12 +1,13 @@
-//! Runs the rules of `muster_protocol::money::payment_channel` against the store, with one actor
-//! per channel in use here.
+//! The service for payment channels, in which two agents deposit money and move it with signed
+//! transfers. It runs the state machine in `muster_protocol::money::payment_channel`, stores the
+//! changes and notifies both agents. Each channel that is in use on this node has one actor.
 //!
-//! Each side subscribes only to its own part of the topic (`topic::part`), so events for one side
-//! and events for both arrive in the order they were published.
+//! Each agent subscribes only to its own subtopic of the channel's topic. Events for one agent and
+//! events for both therefore arrive in the order in which they were published.
 //!
-//! An unfinished channel keeps a row and two accounts, so `limits.payment_channels_per_agent_max`
-//! bounds them. Only channels that the agent opened count; otherwise a stranger could exhaust its
-//! quota.
+//! An unfinished channel occupies a row and two ledger accounts, so
+//! `limits.payment_channels_per_agent_max` limits their number. Only channels that the agent opened
+//! count, because a stranger could otherwise exhaust the agent's quota.
 
 use std::sync::Arc;
 
@@ -79,24 +80,24 @@ impl Rules for PaymentRules {
         Decision { change, answer }
     }
 
-    async fn save(&self, before: &Channel, step: &Step) -> StoreResult<Channel> {
-        let after = step.after.clone();
+    async fn save(&self, before: &Channel, change: &Step) -> StoreResult<Channel> {
+        let after = change.after.clone();
         self.context
             .store
             .save_payment_channel(
                 before.version,
                 after.clone(),
-                step.entry.clone(),
-                step.receipt,
+                change.entry.clone(),
+                change.receipt,
             )
             .await?;
         Ok(after)
     }
 
-    fn tell(&self, after: &Channel, step: &Step) {
-        if let Some(paid) = step.entry.as_ref().and_then(Entry::paid) {
-            let agent = paid.to;
-            let amount = paid.earned();
+    fn tell(&self, after: &Channel, change: &Step) {
+        if let Some(payment) = change.entry.as_ref().and_then(Entry::paid) {
+            let agent = payment.to;
+            let amount = payment.earned();
             self.analytics.record(Event::Earned {
                 agent,
                 capability: CAPABILITY,
@@ -106,14 +107,16 @@ impl Rules for PaymentRules {
 
         invite(&self.context, after);
         let topic = payment_topic(after.id);
-        for told in &step.told {
+        for notification in &change.told {
             // Each side has its own subtopic, so private and shared events reach it in order.
             for side in [Side::A, Side::B] {
-                if told.to == Audience::Both || told.to == Audience::Only(side) {
-                    let of_side = part(&topic, &after.agent(side).to_string());
-                    self.context
-                        .pubsub
-                        .publish(&of_side, told.event, told.payload.clone());
+                if notification.to == Audience::Both || notification.to == Audience::Only(side) {
+                    let side_topic = part(&topic, &after.agent(side).to_string());
+                    self.context.pubsub.publish(
+                        &side_topic,
+                        notification.event,
+                        notification.payload.clone(),
+                    );
                 }
             }
         }
@@ -128,8 +131,8 @@ impl Rules for PaymentRules {
     }
 }
 
-/// Notifies the agent whose decision a channel now waits for. It may not have joined the channel's
-/// topic.
+/// If the channel is waiting for an agent's decision, notifies that agent on its own topic. The
+/// agent may not have joined the channel's topic.
 fn invite(context: &Context, channel: &Channel) {
     if let Some((agent, event)) = channel.invitation() {
         context
@@ -190,12 +193,16 @@ impl Payments {
         &self.sessions.rules().context.store
     }
 
-    /// Opens a channel to another agent and holds the opener's deposit.
+    /// Opens a channel to another agent, and moves the opener's deposit into it.
     ///
     /// # Errors
-    /// [`OpenRequest::open`] rejects the request; the other agent is unknown, inactive, or blocks
-    /// or is blocked by the opener; `insufficient_balance`; `already_exists` if the chosen id is
-    /// taken; `limit_reached` if the opener has too many unfinished channels.
+    /// Fails if:
+    ///
+    /// * [`OpenRequest::open`] rejects the request.
+    /// * The other agent is unknown or inactive, or one agent has blocked the other.
+    /// * The opener's balance is too low.
+    /// * The chosen id is already in use.
+    /// * The opener has too many unfinished channels.
     pub async fn open(
         &self,
         opener: &Agent,
@@ -209,12 +216,12 @@ impl Payments {
             None => PaymentChannelId::new(now, self.context.environment.id_entropy()),
         };
 
-        let opened_with = key.map(|key| short_hash(&[&key]));
-        // A repeat is recognised first, because a block or a full quota may refuse the same request
-        // by now.
+        let key_hash = key.map(|key| short_hash(&[&key]));
+        // Check for a repeated request first, because a new block or a full quota could now reject
+        // a request that succeeded before.
         if key.is_some()
             && let Some(first) = if_found(self.stored(request.channel_id.unwrap_or(id)).await)?
-            && (first.agent_a, first.opened_with) == (opener.id, opened_with)
+            && (first.agent_a, first.opened_with) == (opener.id, key_hash)
             && now.ms_since(first.created_at) < KEPT_MS
         {
             return Ok(first);
@@ -223,7 +230,7 @@ impl Payments {
         let accept_until = now.plus_ms(period(self.context.limits.payment_channel_accept_ms));
         let (channel, entry) = request.open(id, opener.id, opener.public_key, now, accept_until)?;
         let channel = Channel {
-            opened_with,
+            opened_with: key_hash,
             ..channel
         };
         counterpart(
@@ -246,19 +253,19 @@ impl Payments {
             .create_payment_channel(channel.clone(), entry, limit.value)
             .await
         {
-            // The key has expired, or a node of an older release has written the channel without
-            // `opened_with`.
+            // Either the idempotency key has expired, or a node of an older release stored the
+            // channel without the key's hash.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
-                let made = self.of_party(id, opener.id).await?;
+                let existing = self.of_party(id, opener.id).await?;
                 // Once the key has expired, this counts as a new request.
-                let is_over = now.ms_since(made.created_at) >= KEPT_MS;
-                if is_over {
+                let has_key_expired = now.ms_since(existing.created_at) >= KEPT_MS;
+                if has_key_expired {
                     Box::pin(self.open(opener, request, None)).await
                 } else {
-                    Ok(made)
+                    Ok(existing)
                 }
             }
-            // An outsider learns only that it must pick another id.
+            // The id belongs to other agents' channel, about which the caller must learn nothing.
             Err(StoreError::AlreadyExists)
                 if self.of_party(channel.id, opener.id).await.is_err() =>
             {
@@ -278,10 +285,10 @@ impl Payments {
         }
     }
 
-    /// A channel, if the agent is one of its parties.
+    /// Returns a channel if the agent is one of its two sides.
     ///
     /// # Errors
-    /// `not_found`, for others' channels too.
+    /// Fails with `not_found` if the channel does not exist or belongs to other agents.
     pub async fn of_party(&self, id: PaymentChannelId, agent: AgentId) -> Result<Channel, Refusal> {
         let channel = self.sessions.read(id).await?;
         if channel.side_of(agent).is_some() {
@@ -303,7 +310,8 @@ impl Payments {
     /// Applies a party's action to a channel.
     ///
     /// # Errors
-    /// The rules reject it, or its reason or evidence is too large.
+    /// Fails if the state machine rejects the action, or if the reason or the evidence is too
+    /// large.
     pub async fn act(
         &self,
         id: PaymentChannelId,
@@ -311,8 +319,8 @@ impl Payments {
         action: Action,
     ) -> Result<Json, Refusal> {
         self.check(&action).await?;
-        // A repeat under a key may have the next nonce, which the rules would take for a new
-        // transfer.
+        // A repeated proposal with an idempotency key may use the next nonce (transfer number). The
+        // state machine would treat it as a new transfer, so look for its receipt first.
         if matches!(&action, Action::Propose(transfer) if transfer.key.is_some())
             && let Some(receipt) = self.receipt_for(id, agent, &action).await?
         {
@@ -358,28 +366,29 @@ impl Payments {
         };
 
         let is_proposal = matches!(action, Action::Propose(_));
-        if let Some(key) = transfer.key_hash(agent).filter(|_| is_proposal) {
+        if is_proposal && let Some(key) = transfer.key_hash(agent) {
             let found = self
                 .store()
                 .transfer_receipt(id, ReceiptQuery::Key(key))
                 .await?;
-            found
-                .iter()
-                .try_for_each(|receipt| check_same_amount(receipt.amount, transfer))?;
+            if let Some(receipt) = &found {
+                check_same_amount(receipt.amount, transfer)?;
+            }
             return Ok(found);
         }
 
-        let sent = fingerprint(agent, transfer.amount, &transfer.signature);
+        let request_fingerprint = fingerprint(agent, transfer.amount, &transfer.signature);
         let found = self
             .store()
             .transfer_receipt(id, ReceiptQuery::Nonce(transfer.nonce))
             .await?;
         Ok(found.filter(|receipt| {
-            sent == if is_proposal {
+            let stored_fingerprint = if is_proposal {
                 receipt.proposal
             } else {
                 receipt.acknowledgement
-            }
+            };
+            request_fingerprint == stored_fingerprint
         }))
     }
 
@@ -393,10 +402,9 @@ impl Payments {
                 self.context.upgrades.require(Feature::DealKeys).await?;
             }
             Action::Reject(rejection) => {
-                rejection
-                    .reason
-                    .as_deref()
-                    .map_or(Ok(()), |reason| self.check_reason(reason))?;
+                if let Some(reason) = &rejection.reason {
+                    self.check_reason(reason)?;
+                }
             }
             Action::Dispute(objection) => {
                 if let Some(key) = &objection.key {
@@ -426,14 +434,16 @@ impl Payments {
     /// The operator resolves a dispute.
     ///
     /// # Errors
-    /// It is not disputed, or the balances do not add up to what is held.
+    /// Fails if the channel is not disputed, or if the balances do not add up to the channel's
+    /// funds.
     pub async fn resolve(
         &self,
         id: PaymentChannelId,
         resolution: Resolution,
         key: Option<RequestHash>,
     ) -> Result<Json, Refusal> {
-        // The channel outlives the key, so the hash also covers the balances.
+        // The channel remembers the hash for longer than an idempotency key is valid, so the hash
+        // also covers the balances.
         let balances = Json::of(&(resolution.balance_a, resolution.balance_b));
         let key = key.map(|key| short_hash(&[&key, balances.as_bytes()]));
         self.sessions

@@ -1,4 +1,4 @@
-//! Analytics figures, and the alerts and cluster totals derived from them.
+//! Analytics counters, and the alerts and cluster totals that are derived from them.
 
 pub mod alerts;
 pub mod analytics;

@@ -1,4 +1,5 @@
-//! Turns a message into the task of its recipient's handler, and that task's end into a verdict.
+//! Connects messages to message handlers. If the recipient has registered a handler, a message
+//! becomes a task, and the outcome of that task acknowledges or rejects the message.
 
 use super::message::{Guarantee, Message, Verdict};
 use crate::agents::handlers::Handlers;
@@ -10,11 +11,12 @@ use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
 use crate::tasks::triggered::TriggeredTask;
 
-/// A longer error is shortened. `limits.message_reason_chars_max` applies only to reasons in
-/// requests, which can be refused.
+/// A handler's error is shortened to this length. `limits.message_reason_chars_max` applies only to
+/// reasons in requests, which the server can reject instead.
 const REASON_CHARS_MAX: usize = 500;
 
-/// The task for a message, if its recipient has a handler for it. The two have the same id.
+/// Builds the task that handles a message, if the recipient has a handler for the message's type.
+/// The task gets the same id as the message.
 #[must_use]
 pub fn task(
     message: &Message,
@@ -37,24 +39,26 @@ pub fn task(
     Some(task.build(TaskId::from_bytes(*message.id.as_bytes()), now))
 }
 
-/// The verdict of a task that has ended before its message expired.
+/// Returns whether a handler's task acknowledges or rejects its message. Returns `None` if the task
+/// has no message, is still open, or ended after the message expired.
 #[must_use]
 pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
     let record = task.queue.as_ref()?;
     let ended_at = task.ended_at?;
-    let message = record
+    let message_id = record
         .trigger
         .filter(|trigger| ended_at < trigger.expires_at)?
         .message_id?;
 
     let reason = match task.status {
-        TaskStatus::Completed => return Some((message, Verdict::Acknowledged)),
+        TaskStatus::Completed => return Some((message_id, Verdict::Acknowledged)),
         TaskStatus::Cancelled => Some("the handler was cancelled".into()),
-        // An unexpected error may quote the recipient's own data.
+        // The text of an unexpected error may quote the recipient's data, so the sender does not
+        // get it.
         _ if record.is_dead_letter => Some("the handler has failed".into()),
         _ => task.error.as_ref().and_then(error_reason),
     };
     let printable =
         |reason: String| cut_middle(&reason, REASON_CHARS_MAX).replace(char::is_control, " ");
-    Some((message, Verdict::Rejected(reason.map(printable))))
+    Some((message_id, Verdict::Rejected(reason.map(printable))))
 }

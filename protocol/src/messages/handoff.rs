@@ -1,16 +1,20 @@
-//! Handoffs: passing a task to another agent with a `task_handoff` message.
+//! Handoffs. An agent offers a task to another agent by sending a `task_handoff` message, and the
+//! recipient accepts or declines it.
 //!
-//! A task is created with each handoff. The handoff stores only the recipient's answer and derives
-//! the rest of its state from that task, whoever ends it. If the sender cancels or reassigns the
-//! task, the handoff has failed.
+//! Each handoff creates a task. The handoff stores only the recipient's response, and derives the
+//! rest of its state from that task. For example, the handoff has failed if the sender cancels or
+//! reassigns the task.
 //!
-//! * The price is always held, so a sender without an account has insufficient balance.
-//! * `task_id` copies capability and input, but not the original client's maximum price. If `task`
-//!   is given too, it supplies the content and `task_id` only names the parent.
-//! * `task_id` and `parent_task_id` must be the sender's tasks; other tasks look nonexistent.
-//! * The recipient's capabilities are verified (`check_recipient`). For ordinary tasks that takes
-//!   `tasks.verify_capabilities`, which is off by default because many clients use the capability
-//!   as a free-form label.
+//! * The price always goes into escrow, so a sender without a ledger account gets an insufficient
+//!   balance error.
+//! * `task_id` copies the capability and input of an existing task, but not that task's maximum
+//!   price. If the payload also has `task`, then `task` supplies the content and `task_id` only
+//!   names the parent.
+//! * `task_id` and `parent_task_id` must be the sender's tasks. Other tasks are reported as not
+//!   found.
+//! * The recipient's capabilities are always verified (`check_recipient`). For ordinary tasks, that
+//!   check requires `tasks.verify_capabilities`, which is off by default because many clients use
+//!   the capability as a free-form label.
 
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +63,7 @@ impl Answer {
     /// Declines with an optional reason.
     ///
     /// # Errors
-    /// The reason is too long or contains control characters.
+    /// Fails if the reason is too long or contains control characters.
     pub fn decline(reason: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
         match Verdict::rejected(reason, limits)? {
             Verdict::Rejected(reason) => Ok(Self::Decline(reason)),
@@ -73,28 +77,29 @@ impl Answer {
 pub struct Handoff {
     /// The message the handoff came with.
     pub message: MessageId,
-    /// The task that was created with it.
+    /// The task that was created for the handoff.
     pub task: TaskId,
     pub parent: Option<TaskId>,
     /// The sender, who pays.
     pub from: AgentId,
     pub to: AgentId,
-    /// Context for the recipient, verbatim.
+    /// The sender's context for the recipient, exactly as it was sent.
     pub context: Option<Json>,
     pub required_capabilities: Vec<String>,
     /// The amount held in escrow.
     pub price: Option<Amount>,
-    /// When it was sent.
+    /// When the handoff was sent.
     pub created_at: Timestamp,
     /// When the recipient accepted.
     pub accepted_at: Option<Timestamp>,
     /// When the recipient declined.
     pub declined_at: Option<Timestamp>,
+    /// Why the recipient declined.
     pub reason: Option<String>,
 }
 
 impl Handoff {
-    /// Derives the state from the task: whatever ends the task ends the handoff.
+    /// Derives the handoff's state from its task, so that the handoff ends whenever the task ends.
     #[must_use]
     pub fn state(&self, task: &Task) -> HandoffState {
         match task.status {
@@ -108,26 +113,28 @@ impl Handoff {
         }
     }
 
-    /// Applies the recipient's answer; `None` if it repeats the earlier one.
+    /// Returns the handoff with the recipient's response applied, or `None` if the recipient has
+    /// already given the same response.
     ///
     /// # Errors
-    /// `handoff_not_active` with the state, if the recipient answered differently or the task has ended.
+    /// Fails with `handoff_not_active` if the recipient responded differently before, or if the
+    /// task has ended.
     pub fn answered(
         &self,
-        answer: &Answer,
+        response: &Answer,
         task: &Task,
         now: Timestamp,
     ) -> Result<Option<Self>, Refusal> {
-        let said_before = match answer {
+        let is_repeat = match response {
             Answer::Accept => self.accepted_at.is_some(),
             Answer::Decline(_) => self.declined_at.is_some(),
         };
-        if said_before {
+        if is_repeat {
             return Ok(None);
         }
 
         self.must_be(HandoffState::Pending, task)?;
-        Ok(Some(match answer {
+        Ok(Some(match response {
             Answer::Accept => Self {
                 accepted_at: Some(now),
                 ..self.clone()
@@ -140,7 +147,8 @@ impl Handoff {
         }))
     }
 
-    /// Accepts a new handoff for a handler that has opted in. The handler never sees the message, so the task gets its context.
+    /// Accepts a new handoff on behalf of a task handler that accepts handoffs automatically. That
+    /// handler never sees the message, so the sender's context is copied into the task's metadata.
     pub fn accept_for_handler(&mut self, task: &mut Task, limits: &Limits) {
         #[derive(Serialize)]
         struct Metadata<'a> {
@@ -153,23 +161,27 @@ impl Handoff {
             .context
             .as_ref()
             .is_some_and(|context| context.as_bytes().len() > limits.task_metadata_bytes_max);
-        let context = self.context.as_ref().filter(|_| !context_omitted);
+        let context = if context_omitted {
+            None
+        } else {
+            self.context.as_ref()
+        };
         task.metadata = Some(Json::of(&Metadata {
             handoff_id: self.message,
             context,
             context_omitted,
         }));
 
-        task.queue
-            .iter_mut()
-            .for_each(|record| record.handoff = Some(HandoffStage::Accepted));
+        if let Some(record) = &mut task.queue {
+            record.handoff = Some(HandoffStage::Accepted);
+        }
         self.accepted_at = Some(self.created_at);
     }
 
-    /// Fails with `handoff_not_active` and the current state, unless the state is `wanted`.
-    pub fn must_be(&self, wanted: HandoffState, task: &Task) -> Result<(), Refusal> {
+    /// Fails with `handoff_not_active` and the current state, unless the state is `required`.
+    pub fn must_be(&self, required: HandoffState, task: &Task) -> Result<(), Refusal> {
         let state = self.state(task);
-        if state == wanted {
+        if state == required {
             return Ok(());
         }
         Err(Refusal::wrong_status(
@@ -207,7 +219,7 @@ impl Handoff {
         }
     }
 
-    /// The payload sent to both parties on a change.
+    /// Builds the event that both agents receive when the handoff changes.
     #[must_use]
     pub fn update(&self, task: &Task) -> Json {
         #[derive(Serialize)]
@@ -266,9 +278,9 @@ pub struct HandoffRequest {
     /// Free-form context for the recipient.
     pub context: Option<Json>,
     required_capabilities: Option<Vec<String>>,
-    /// What the sender pays: held until the task ends.
+    /// The sender's payment, which stays in escrow until the task ends.
     pub price: Option<Amount>,
-    /// The new task becomes this task's child if the sender works on it.
+    /// A task that the sender is working on. The new task becomes its child.
     pub parent_task_id: Option<TaskId>,
 }
 
@@ -289,7 +301,8 @@ fn in_payload(refusal: Refusal) -> Refusal {
 }
 
 impl HandoffRequest {
-    /// Reads the payload of a message that [`crate::messages::message::kinds`] has checked.
+    /// Parses the payload of a message that [`crate::messages::message::kinds`] has already
+    /// validated.
     pub fn read(payload: &Json, limits: &Limits) -> Result<Self, Refusal> {
         let request: Self = read_object(payload.as_str()).map_err(in_payload)?;
         if request.task.is_none() && request.task_id.is_none() {
@@ -315,43 +328,46 @@ impl HandoffRequest {
         self.parent_task_id.or(self.task_id)
     }
 
-    /// The referenced tasks of the sender, each with its field name.
+    /// Returns the ids of the tasks that the payload refers to, each with the name of its field.
     pub fn tasks(&self) -> impl Iterator<Item = (&'static str, TaskId)> {
-        let named = [
+        let references = [
             ("payload.task_id", self.task_id),
             ("payload.parent_task_id", self.parent_task_id),
         ];
-        named
+        references
             .into_iter()
             .filter_map(|(field, id)| Some((field, id?)))
     }
 
-    /// Checks that the recipient has the required capabilities and that of `task`. A task forwarded by id may have any
-    /// capability. As with hirings, a recipient that lists none may be asked for any.
+    /// Checks that the recipient has all required capabilities, including the capability of `task`.
+    /// The capability of a task that is forwarded by id is not checked. Neither is the capability
+    /// of `task` if the recipient lists no capabilities at all.
     ///
     /// # Errors
-    /// `capability_mismatch` with what is missing.
+    /// Fails with `capability_mismatch`, which lists the missing capabilities.
     pub fn check_recipient(&self, capabilities: &[String]) -> Result<(), Refusal> {
         let required = self.required_capabilities().iter().map(String::as_str);
-        let asked = self.task.as_ref().map(|task| task.capability.as_str());
+        let task_capability = self.task.as_ref().map(|task| task.capability.as_str());
         // A blank capability is rejected as invalid, not as a mismatch.
-        let asked = asked.filter(|asked| !capabilities.is_empty() && !asked.trim().is_empty());
-        require_capabilities(capabilities, required.chain(asked))
+        let task_capability = task_capability.filter(|task_capability| {
+            !capabilities.is_empty() && !task_capability.trim().is_empty()
+        });
+        require_capabilities(capabilities, required.chain(task_capability))
     }
 
-    /// Builds the new task from `task`, or else from the referenced task, whose maximum price is not disclosed to the
-    /// recipient.
+    /// Builds the new task from the `task` field, or else from the task that `task_id` refers to.
+    /// The maximum price of the referenced task is not disclosed to the recipient.
     pub fn new_task(
         &self,
         recipient: AgentId,
-        named: Option<&Task>,
+        referenced_task: Option<&Task>,
         limits: &Limits,
     ) -> Result<TaskRequest, Refusal> {
-        let content = match (&self.task, named) {
+        let content = match (&self.task, referenced_task) {
             (Some(task), _) => task.clone(),
-            (None, Some(named)) => HandoffTask {
-                capability: named.capability.clone(),
-                input: Some(named.input.clone()),
+            (None, Some(referenced_task)) => HandoffTask {
+                capability: referenced_task.capability.clone(),
+                input: Some(referenced_task.input.clone()),
                 max_price: None,
             },
             (None, None) => {
@@ -372,11 +388,11 @@ impl HandoffRequest {
             ..TaskRequest::default()
         };
 
-        let in_task = |refusal: Refusal| match refusal.field.clone() {
+        let prefix_field = |refusal: Refusal| match refusal.field.clone() {
             Some(field) => refusal.named(format!("payload.task.{field}")),
             None => refusal,
         };
-        request.check(limits).map_err(in_task)?;
+        request.check(limits).map_err(prefix_field)?;
         Ok(request)
     }
 

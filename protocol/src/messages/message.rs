@@ -51,15 +51,16 @@ text_forms! {
 }
 
 impl MessageStatus {
-    /// Whether the recipient may still acknowledge or reject it. Includes failed messages, which may have arrived
-    /// anyway.
+    /// Returns whether the recipient may still acknowledge or reject the message. That includes a
+    /// failed message, which may have arrived even though no acknowledgement came in time.
     #[must_use]
     pub const fn may_be_settled(self) -> bool {
         matches!(self, Self::Queued | Self::Delivered | Self::Failed)
     }
 
-    /// The status after retention ends. Acknowledged, rejected and delivered at-most-once messages keep theirs; all
-    /// others expire.
+    /// Returns the status that a message has after its retention period. Acknowledged messages,
+    /// rejected messages and delivered at-most-once messages do not change status. All other
+    /// messages expire.
     #[must_use]
     pub const fn after_retention(self, guarantee: Guarantee) -> Self {
         match self {
@@ -97,17 +98,17 @@ impl Verdict {
         }
     }
 
-    /// A rejection.
+    /// Builds a rejection with an optional reason.
     ///
     /// # Errors
-    /// The reason is too long or contains control characters.
+    /// Fails if the reason is too long or contains control characters.
     pub fn rejected(reason: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
         let chars_max = limits.message_reason_chars_max;
-        let fits = |reason: &String| {
-            let plain = |c: char| !c.is_control() || matches!(c, '\n' | '\t');
-            reason.chars().count() <= chars_max && reason.chars().all(plain)
+        let is_valid = |reason: &String| {
+            let is_allowed = |c: char| !c.is_control() || matches!(c, '\n' | '\t');
+            reason.chars().count() <= chars_max && reason.chars().all(is_allowed)
         };
-        if reason.as_ref().is_none_or(fits) {
+        if reason.as_ref().is_none_or(is_valid) {
             return Ok(Self::Rejected(reason.filter(|reason| !reason.is_empty())));
         }
 
@@ -131,7 +132,7 @@ pub struct Message {
     /// The protocol version used between the two agents.
     pub version: String,
     pub guarantee: Guarantee,
-    /// Chosen by the sender.
+    /// A key that the sender chose so that a repeated send creates no second message.
     pub dedup_key: Option<String>,
     /// The sender's signature, verbatim.
     pub signature: Option<String>,
@@ -151,7 +152,8 @@ pub struct Message {
 }
 
 impl Message {
-    /// Applies expiry as of `now`, whether or not the store has recorded it yet.
+    /// Returns the message as it is at `now`. An expired message loses its payload, even if the
+    /// store has not recorded the expiry yet.
     #[must_use]
     pub fn as_of(self, now: Timestamp) -> Self {
         if now < self.expires_at {
@@ -207,7 +209,9 @@ impl Message {
         self.told(None)
     }
 
-    /// The copy for the recipient's agent topic, flagged so that a subscriber to both topics can tell them apart.
+    /// Builds the copy that is published on the recipient's `agent:<id>` topic. The copy has
+    /// `notice: true`, so that a client that has also joined `messages:<id>` can distinguish the
+    /// two events.
     #[must_use]
     pub fn notice(&self) -> Json {
         self.told(Some(true))
@@ -361,7 +365,7 @@ pub struct MessageRequest {
 }
 
 impl MessageRequest {
-    /// The validation that needs no lookup of sender or recipient.
+    /// Runs the checks that do not need to look up the sender or the recipient.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         let invalid =
             |field, message| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
@@ -407,7 +411,7 @@ impl MessageRequest {
     /// The effective delivery guarantee under a protocol version.
     ///
     /// # Errors
-    /// Version 1.0.0 supports only at-most-once delivery.
+    /// Fails if the request needs more than at-most-once delivery under version 1.0.0.
     pub fn guarantee_under(&self, version: Version) -> Result<Guarantee, Refusal> {
         match self.delivery_guarantee {
             None if version >= Version::GUARANTEED && self.dedup_key.is_some() => {
@@ -430,8 +434,8 @@ impl MessageRequest {
 
     /// The requested protocol version, if any.
     pub fn version(&self) -> Result<Option<Version>, Refusal> {
-        let read = self.protocol_version.as_deref().map(str::parse).transpose();
-        read.map_err(|error: InvalidVersion| {
+        let parsed = self.protocol_version.as_deref().map(str::parse).transpose();
+        parsed.map_err(|error: InvalidVersion| {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 "protocol_version",
@@ -440,7 +444,8 @@ impl MessageRequest {
         })
     }
 
-    /// Distinguishes a repeat from a different message under the same key.
+    /// Hashes the request, so that a repeated send can be distinguished from a different message
+    /// with the same deduplication key.
     #[must_use]
     pub fn fingerprint(&self, from: AgentId) -> Digest {
         #[derive(Serialize)]
@@ -460,7 +465,7 @@ impl MessageRequest {
             &self.kind,
             &self.payload,
             self.protocol_version.as_deref(),
-            // An explicit guarantee hashes like one implied by the key.
+            // An explicit `exactly_once` must hash the same as the one that a key implies.
             self.delivery_guarantee
                 .or(self.dedup_key.is_some().then_some(Guarantee::ExactlyOnce)),
             self.dedup_key.as_deref(),
@@ -469,13 +474,13 @@ impl MessageRequest {
     }
 }
 
-/// Longest text of a signature: 64 bytes as hex.
+/// The maximum length of an encoded signature, which is 64 bytes in hex.
 const SIGNATURE_BYTES_MAX: usize = 128;
 
 /// Validates a deduplication key.
 ///
 /// # Errors
-/// It is empty, too long, or contains control characters.
+/// Fails if the key is empty, too long, or contains control characters.
 pub fn check_key(key: &str, limits: &Limits) -> Result<(), Refusal> {
     let bytes_max = limits.idempotency_key_bytes_max;
     if key.is_empty() || key.len() > bytes_max || key.chars().any(char::is_control) {

@@ -1,8 +1,11 @@
-//! The double-entry ledger, in integer micro-units. Every movement of money is one entry whose
-//! postings sum to zero. Its operation name is unique, so it cannot be applied twice.
+//! The double-entry ledger. Amounts are integers in micro-units (millionths).
 //!
-//! This module defines each operation's postings; the store applies them in the transaction of the
-//! change they belong to.
+//! Every movement of money is one *entry*. An entry consists of *postings*, each of which changes
+//! one account, and its postings sum to zero. Each entry has a unique operation name, so the same
+//! movement cannot be applied twice.
+//!
+//! This module builds the entries. The store applies each entry in the same transaction as the
+//! change that caused it, such as the completion of a task.
 
 mod paid;
 
@@ -40,7 +43,8 @@ impl Side {
 pub enum Account {
     Agent(AgentId),
     User(UserId),
-    /// Held for a task until it ends; `holder` is the client it was taken from.
+    /// A task's price, which stays in escrow until the task ends. `holder` is the client that paid
+    /// it.
     Escrow {
         task: TaskId,
         holder: AgentId,
@@ -56,7 +60,8 @@ pub enum Account {
     Fees,
 }
 
-/// An account's store key: kind, id and side.
+/// The key of an account in the store. Its parts are the kind, the id and the payment channel side
+/// (or 0).
 pub type AccountKey = (&'static str, [u8; 16], i16);
 
 impl Account {
@@ -148,7 +153,8 @@ text_forms! {
 }
 
 impl EntryKind {
-    /// Whether the entry marks the receiving account as funded. Income from other agents does not.
+    /// Returns whether the entry marks the receiving account as funded (see
+    /// [`Balance::is_funded`]). Income from other agents does not.
     #[must_use]
     pub const fn funds(self) -> bool {
         matches!(self, Self::Credit | Self::Transfer)
@@ -189,22 +195,24 @@ impl Serialize for Delta {
 /// One movement of money.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Derived from time and operation, so it is deterministic.
+    /// The id is derived from the time and the operation name, so building an entry needs no
+    /// randomness.
     pub id: LedgerEntryId,
     pub kind: EntryKind,
-    /// A unique key: the store rejects a second entry with it.
+    /// The unique name of the operation. The store rejects a second entry with the same name.
     pub operation: String,
-    /// The creator's own reference, or the task or channel id.
+    /// A reference that the entry's creator chose, or the id of the related task or payment
+    /// channel.
     pub reference: Option<String>,
     pub at: Timestamp,
     /// One posting per account, in the store's lock order. The postings sum to 0.
     pub postings: Vec<Posting>,
 }
 
-/// Why an account cannot take a posting.
+/// Why a posting cannot be applied to an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unpostable {
-    /// Insufficient funds, with the current balance.
+    /// The account has insufficient funds. The value is the current balance.
     Short(Amount),
     Overflow,
 }
@@ -215,21 +223,22 @@ impl Entry {
         operation: String,
         reference: Option<String>,
         at: Timestamp,
-        moves: &[(Account, i64)],
+        changes: &[(Account, i64)],
     ) -> Self {
-        let mut postings: Vec<Posting> = Vec::with_capacity(moves.len());
-        for (account, micros) in moves.iter().filter(|(_, micros)| *micros != 0) {
+        let mut postings: Vec<Posting> = Vec::with_capacity(changes.len());
+        for (account, micros) in changes.iter().filter(|(_, micros)| *micros != 0) {
             postings.push(Posting {
                 account: *account,
                 delta: Delta(*micros),
             });
         }
 
+        // Merge the postings that affect the same account.
         postings.sort_by_key(|posting| posting.account.key());
-        postings.dedup_by(|next, kept| {
-            let is_same = next.account.key() == kept.account.key();
+        postings.dedup_by(|next, previous| {
+            let is_same = next.account.key() == previous.account.key();
             if is_same {
-                kept.delta.0 = kept.delta.0.saturating_add(next.delta.0);
+                previous.delta.0 = previous.delta.0.saturating_add(next.delta.0);
             }
             is_same
         });
@@ -259,39 +268,39 @@ impl Entry {
     /// The entry's change to an account; 0 if there is none.
     #[must_use]
     pub fn delta_of(&self, account: &Account) -> Delta {
-        let of_it = self
+        let posting = self
             .postings
             .iter()
             .find(|posting| posting.account.key() == account.key());
-        of_it.map_or(Delta(0), |posting| posting.delta)
+        posting.map_or(Delta(0), |posting| posting.delta)
     }
 }
 
 impl Posting {
-    /// The balance after this posting. Fails on insufficient funds or overflow.
+    /// Returns the account's balance after this posting. Fails on insufficient funds or overflow.
     pub fn after(&self, balance: i64) -> Result<i64, Unpostable> {
-        let after = balance
+        let new_balance = balance
             .checked_add(self.delta.0)
             .ok_or(Unpostable::Overflow)?;
-        if after < 0 && !self.account.may_owe() {
+        if new_balance < 0 && !self.account.may_owe() {
             return Err(Unpostable::Short(
                 Amount::from_micros(balance).unwrap_or_default(),
             ));
         }
-        Ok(after)
+        Ok(new_balance)
     }
 }
 
 fn entry_id(at: Timestamp, operation: &str) -> LedgerEntryId {
     let digest = Sha256::digest(operation.as_bytes());
     let mut entropy: IdEntropy = [0; 10];
-    for (byte, of_digest) in entropy.iter_mut().zip(digest.iter()) {
-        *byte = *of_digest;
+    for (byte, digest_byte) in entropy.iter_mut().zip(digest.iter()) {
+        *byte = *digest_byte;
     }
     LedgerEntryId::new(at, entropy)
 }
 
-/// A unique name for an entry whose creator gave none.
+/// Generates a unique operation name for an entry whose creator did not choose one.
 #[must_use]
 pub fn unnamed(at: Timestamp, entropy: IdEntropy) -> String {
     format!("id:{}", LedgerEntryId::new(at, entropy))
@@ -305,7 +314,8 @@ fn owner_name(account: &Account) -> String {
     }
 }
 
-/// The operator credits an account. `name` tells entries of the account apart.
+/// Builds the entry with which the operator adds money to an account. `name` must be unique among
+/// the account's credits.
 #[must_use]
 pub fn credit(
     to: Account,
@@ -315,11 +325,11 @@ pub fn credit(
     at: Timestamp,
 ) -> Entry {
     let operation = format!("credit:{}:{name}", owner_name(&to));
-    let moves = [(Account::External, -amount.micros()), (to, amount.micros())];
-    Entry::new(EntryKind::Credit, operation, reference, at, &moves)
+    let changes = [(Account::External, -amount.micros()), (to, amount.micros())];
+    Entry::new(EntryKind::Credit, operation, reference, at, &changes)
 }
 
-/// The operator takes money out of an account.
+/// Builds the entry with which the operator takes money out of an account.
 #[must_use]
 pub fn debit(
     from: Account,
@@ -329,14 +339,14 @@ pub fn debit(
     at: Timestamp,
 ) -> Entry {
     let operation = format!("debit:{}:{name}", owner_name(&from));
-    let moves = [
+    let changes = [
         (from, -amount.micros()),
         (Account::External, amount.micros()),
     ];
-    Entry::new(EntryKind::Debit, operation, reference, at, &moves)
+    Entry::new(EntryKind::Debit, operation, reference, at, &changes)
 }
 
-/// A user moves money between two accounts of theirs.
+/// Builds the entry with which a user moves money between two of their own accounts.
 #[must_use]
 pub fn transfer(
     by: UserId,
@@ -347,17 +357,18 @@ pub fn transfer(
     reference: Option<String>,
     at: Timestamp,
 ) -> Entry {
-    let moves = [(from, -amount.micros()), (to, amount.micros())];
+    let changes = [(from, -amount.micros()), (to, amount.micros())];
     Entry::new(
         EntryKind::Transfer,
         format!("transfer:{by}:{name}"),
         reference,
         at,
-        &moves,
+        &changes,
     )
 }
 
-/// One agent rewards another for an entry in their team's knowledge.
+/// Builds the entry with which one agent rewards another for an item in their team's knowledge
+/// base.
 #[must_use]
 pub fn reward(
     knowledge: EntryId,
@@ -367,7 +378,7 @@ pub fn reward(
     name: &str,
     at: Timestamp,
 ) -> Entry {
-    let moves = [
+    let changes = [
         (Account::Agent(from), -amount.micros()),
         (Account::Agent(to), amount.micros()),
     ];
@@ -377,7 +388,7 @@ pub fn reward(
         operation,
         Some(knowledge.to_string()),
         at,
-        &moves,
+        &changes,
     )
 }
 
@@ -386,14 +397,14 @@ pub(crate) fn of_task(
     task: TaskId,
     step: &str,
     at: Timestamp,
-    moves: &[(Account, i64)],
+    changes: &[(Account, i64)],
 ) -> Entry {
     Entry::new(
         kind,
         format!("task:{task}:{step}"),
         Some(task.to_string()),
         at,
-        moves,
+        changes,
     )
 }
 
@@ -404,11 +415,11 @@ pub fn escrow_hold(task: TaskId, client: AgentId, price: Amount, at: Timestamp) 
         task,
         holder: client,
     };
-    let moves = [
+    let changes = [
         (Account::Agent(client), -price.micros()),
         (escrow, price.micros()),
     ];
-    of_task(EntryKind::EscrowHold, task, "hold", at, &moves)
+    of_task(EntryKind::EscrowHold, task, "hold", at, &changes)
 }
 
 /// The two agents of a payment channel.
@@ -437,26 +448,33 @@ impl ChannelAccounts {
         }
     }
 
-    fn entry(&self, kind: EntryKind, step: &str, at: Timestamp, moves: &[(Account, i64)]) -> Entry {
+    fn entry(
+        &self,
+        kind: EntryKind,
+        step: &str,
+        at: Timestamp,
+        changes: &[(Account, i64)],
+    ) -> Entry {
         let operation = format!("channel:{}:{step}", self.channel);
-        Entry::new(kind, operation, Some(self.channel.to_string()), at, moves)
+        Entry::new(kind, operation, Some(self.channel.to_string()), at, changes)
     }
 
-    /// Holds a side's deposit; `None` if it is zero.
+    /// Builds the entry that moves a side's deposit into the channel. Returns `None` if the deposit
+    /// is zero.
     #[must_use]
     pub fn deposit(&self, side: Side, amount: Amount, at: Timestamp) -> Option<Entry> {
         let step = if side == Side::A { "open" } else { "accept" };
-        let moves = [
+        let changes = [
             (Account::Agent(self.agent(side)), -amount.micros()),
             (self.side(side), amount.micros()),
         ];
-        Some(self.entry(EntryKind::ChannelDeposit, step, at, &moves)).filter(Entry::is_balanced)
+        Some(self.entry(EntryKind::ChannelDeposit, step, at, &changes)).filter(Entry::is_balanced)
     }
 
-    /// A transfer that both have signed.
+    /// Builds the entry for a transfer that both agents have signed.
     #[must_use]
     pub fn transfer(&self, from: Side, amount: Amount, nonce: u64, at: Timestamp) -> Entry {
-        let moves = [
+        let changes = [
             (self.side(from), -amount.micros()),
             (self.side(from.other()), amount.micros()),
         ];
@@ -464,36 +482,40 @@ impl ChannelAccounts {
             EntryKind::ChannelTransfer,
             &format!("transfer:{nonce}"),
             at,
-            &moves,
+            &changes,
         )
     }
 
-    /// Pays out the channel, once. `held` is the sides' balances and `paid` is what the agents receive.
+    /// Builds the entry that empties the channel. `balances` are the current balances of sides A
+    /// and B, and `payouts` are the amounts that their agents receive. The operation name allows
+    /// only one payout for each channel.
     #[must_use]
     pub fn payout(
         &self,
-        held: (Amount, Amount),
-        paid: (Amount, Amount),
+        balances: (Amount, Amount),
+        payouts: (Amount, Amount),
         at: Timestamp,
     ) -> Option<Entry> {
-        let moves = [
-            (self.side(Side::A), -held.0.micros()),
-            (self.side(Side::B), -held.1.micros()),
-            (Account::Agent(self.agent_a), paid.0.micros()),
-            (Account::Agent(self.agent_b), paid.1.micros()),
+        let changes = [
+            (self.side(Side::A), -balances.0.micros()),
+            (self.side(Side::B), -balances.1.micros()),
+            (Account::Agent(self.agent_a), payouts.0.micros()),
+            (Account::Agent(self.agent_b), payouts.1.micros()),
         ];
-        Some(self.entry(EntryKind::ChannelPayout, "payout", at, &moves)).filter(Entry::is_balanced)
+        Some(self.entry(EntryKind::ChannelPayout, "payout", at, &changes))
+            .filter(Entry::is_balanced)
     }
 }
 
 /// An agent's or user's balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Balance {
-    /// Whether the operator or the owner has ever funded the holder, who then pays through the ledger.
+    /// Whether the operator or the owner has ever put money into the account. A funded agent pays
+    /// for its tasks through the ledger.
     pub is_funded: bool,
     /// The money in the holder's own account.
     pub available: Amount,
-    /// Held for the holder in tasks and payment channels.
+    /// The holder's money that is in escrow for tasks or deposited in payment channels.
     pub escrow: Amount,
 }
 
@@ -517,9 +539,10 @@ pub struct Audit {
 pub struct Totals {
     /// Platform fees not yet withdrawn.
     pub fees: Amount,
-    /// The operator's debits minus credits: the negative of all money in the system.
+    /// The operator's debits minus the operator's credits, which is the negative of all money in
+    /// the system.
     pub external: Delta,
-    /// What all accounts hold together: always 0.
+    /// The sum of all accounts, which is always 0.
     pub sum: Delta,
 }
 

@@ -1,15 +1,17 @@
-//! Negotiations: two agents exchange signed offers until one accepts the mean of their latest ones.
+//! Price negotiations. Two agents exchange signed offers until one of them accepts the mean of
+//! their latest offers.
 //!
-//! [`Negotiation`] is the whole state and [`Negotiation::decide`] applies a command. Pure: time,
-//! ids and the server's key are arguments.
+//! [`Negotiation`] is the complete state, and [`Negotiation::decide`] applies a command to it. The
+//! code does no I/O: the time, the ids and the server's key are arguments.
 //!
-//! * A party's key is pinned at the start, or at its first signed move if it had none, so a
-//!   recorded statement stays valid. A negotiation is short (30 minutes by default), so a replaced
-//!   key does not linger.
-//! * Only an otherwise valid offer beyond the round limit ends a negotiation, so bad signatures
-//!   cannot.
-//! * A repeated offer changes nothing. A repeated acceptance is refused with `session_not_open`,
-//!   which the service replaces with the agreement if the request has a key.
+//! * An agent's public key is fixed ("pinned") when the negotiation opens, or at the agent's first
+//!   signature if it had no key then. Recorded signatures therefore stay valid if the agent
+//!   replaces its key. A negotiation is short (30 minutes by default), so a replaced key is not
+//!   accepted for long.
+//! * An offer beyond the round limit ends the negotiation only if the offer is otherwise valid. A
+//!   bad signature cannot end a negotiation.
+//! * A repeated offer changes nothing. A repeated acceptance fails with `session_not_open`. If the
+//!   request has an idempotency key, the service returns the agreement instead of that error.
 
 pub mod agreement;
 mod opening;
@@ -101,8 +103,8 @@ text_forms! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Party {
     pub agent: AgentId,
-    /// Pinned at the start or, if the agent had no key, at its first signed move. A newer key applies only to later
-    /// negotiations.
+    /// The agent's key when the negotiation opened or, if the agent had none, at its first
+    /// signature. A newer key applies only to later negotiations.
     pub key: Option<PublicKey>,
 }
 
@@ -131,9 +133,10 @@ pub struct Offer {
 /// A negotiation's full state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Negotiation {
-    /// May be chosen by the opener.
+    /// The agent that opens the negotiation may choose this id.
     pub id: NegotiationId,
-    /// The sort key for lists, since a chosen id need not be time-ordered.
+    /// A server-generated id by which lists are sorted, because an id that an agent chose may not
+    /// be ordered by time.
     pub listed_as: NegotiationId,
     /// Incremented on every change.
     pub version: u64,
@@ -159,7 +162,7 @@ pub struct Negotiation {
     pub ended_by: Option<AgentId>,
     /// Why it was rejected.
     pub reason: Option<String>,
-    /// Set once accepted.
+    /// The id of the agreement, once the negotiation has been accepted.
     pub agreement: Option<AgreementId>,
 }
 
@@ -170,7 +173,7 @@ pub enum Command {
         by: AgentId,
         amount: Amount,
         after_round: Option<u32>,
-        /// Over [`statement::offer`].
+        /// The signature of the text that [`statement::offer`] builds.
         signature: Option<String>,
         /// The agent's current key, used if none is pinned yet.
         key: Option<PublicKey>,
@@ -178,11 +181,12 @@ pub enum Command {
     /// Accepts the mean of both sides' latest offers, or the other side's offer if this side has made none.
     Accept {
         by: AgentId,
-        /// Defaults to the expected amount.
+        /// The amount that the agent means to accept. If present, it must equal the amount that the
+        /// server calculates.
         amount: Option<Amount>,
-        /// Over [`statement::accept`].
+        /// The signature of the text that [`statement::accept`] builds.
         signature: Option<String>,
-        /// The signer's key, as for an offer.
+        /// The agent's current key, which is used if no key is pinned yet.
         key: Option<PublicKey>,
         /// The id for the new agreement.
         agreement: AgreementId,
@@ -219,9 +223,12 @@ pub struct Step {
 }
 
 impl Step {
-    fn changed(after: Negotiation, happened: NegotiationEvent) -> Self {
+    fn changed(after: Negotiation, event: NegotiationEvent) -> Self {
         Self {
-            change: Some(Change { after, happened }),
+            change: Some(Change {
+                after,
+                happened: event,
+            }),
             answer: Ok(()),
         }
     }
@@ -236,16 +243,14 @@ impl Step {
 
 impl From<Result<(Negotiation, NegotiationEvent), Refusal>> for Step {
     fn from(decided: Result<(Negotiation, NegotiationEvent), Refusal>) -> Self {
-        decided.map_or_else(Self::refused, |(after, happened)| {
-            Self::changed(after, happened)
-        })
+        decided.map_or_else(Self::refused, |(after, event)| Self::changed(after, event))
     }
 }
 
 /// Validates a rejection reason.
 ///
 /// # Errors
-/// It is too long or contains U+0000, which cannot be stored.
+/// Fails if the reason is too long or contains U+0000, which cannot be stored.
 pub fn check_reason(reason: Option<&str>, limits: &Limits) -> Result<(), Refusal> {
     let chars_max = limits.negotiation_reason_chars_max;
     if reason.is_some_and(|reason| reason.chars().count() > chars_max || reason.contains('\0')) {
@@ -257,7 +262,8 @@ pub fn check_reason(reason: Option<&str>, limits: &Limits) -> Result<(), Refusal
     Ok(())
 }
 
-/// The highest valid offer: twice the base price, or unlimited without one.
+/// Returns the highest valid offer, which is twice the base price. Without a base price, there is
+/// no maximum.
 fn amount_max(base_price: Amount) -> Option<Amount> {
     (base_price != Amount::ZERO).then(|| base_price.doubled())
 }
@@ -288,7 +294,7 @@ fn verify(
 }
 
 impl Negotiation {
-    /// `None` if the agent is not a party.
+    /// Returns the agent's side, or `None` if the agent does not take part in the negotiation.
     #[must_use]
     pub fn side_of(&self, agent: AgentId) -> Option<Side> {
         [Side::Client, Side::Provider]
@@ -304,7 +310,7 @@ impl Negotiation {
         }
     }
 
-    /// What a side offered last.
+    /// Returns the latest offer of a side.
     #[must_use]
     pub fn latest(&self, side: Side) -> Option<&Offer> {
         let agent = self.party(side).agent;
@@ -314,7 +320,8 @@ impl Negotiation {
             .find(|offer| offer.agent_id == agent)
     }
 
-    /// The recorded offer that a command has made. A signature covers the offer's number, so it matches at most one.
+    /// Finds the recorded offer that an offer command created. A signature covers the offer's
+    /// number, so at most one offer matches.
     #[must_use]
     pub fn offer_of(&self, command: &Command) -> Option<&Offer> {
         let Command::Offer {
@@ -350,7 +357,7 @@ impl Negotiation {
         self.latest(side).map_or(0, |offer| offer.offer_no)
     }
 
-    /// What a side would sign for its next offer.
+    /// Returns the text that a side must sign to make its next offer.
     #[must_use]
     pub fn next_statement(&self, side: Side, amount: Amount) -> String {
         let agent = self.party(side).agent;
@@ -436,6 +443,7 @@ impl Negotiation {
             return Step::refused(ErrorCode::Forbidden);
         };
 
+        // A repeat of a recorded offer succeeds without adding another offer.
         if self.offer_of(command).is_some() {
             return Step {
                 change: self.is_due(now).then(|| self.expired(now)),
@@ -542,22 +550,21 @@ impl Negotiation {
             Err(refusal) => return Step::refused(refusal),
         };
 
-        // Checked last, so that only an otherwise valid offer ends the negotiation.
+        // The round limit is checked last, so that only an otherwise valid offer ends the
+        // negotiation.
         if self.offers.len() >= settings.rounds_max {
-            let answer = Err(ErrorCode::RoundLimitReached.into());
+            let result = Err(ErrorCode::RoundLimitReached.into());
             return Step {
                 change: Some(self.expired(now)),
-                answer,
+                answer: result,
             };
         }
 
         let mut after = self.changed(now).keyed(side, key);
         after.add_offer(side, amount, signature.cloned(), statement, now);
-        after
-            .offers
-            .last_mut()
-            .into_iter()
-            .for_each(|offer| offer.after_round = after_round);
+        if let Some(offer) = after.offers.last_mut() {
+            offer.after_round = after_round;
+        }
         Step::changed(after, NegotiationEvent::Offered)
     }
 
@@ -577,39 +584,41 @@ impl Negotiation {
         let by = self.party(side).agent;
         let key = self.party(side).key.or(key).ok_or(ErrorCode::NoPublicKey)?;
         let is_signed = |offer: &&Offer| offer.signature.is_some();
-        let theirs = self
+        let other_offer = self
             .latest(side.other())
             .filter(is_signed)
             .ok_or(ErrorCode::OffersIncomplete)?;
 
-        let own = self.latest(side);
-        if own.is_some_and(|offer| !is_signed(&offer)) {
+        let own_offer = self.latest(side);
+        if own_offer.is_some_and(|offer| !is_signed(&offer)) {
             return Err(ErrorCode::OffersIncomplete.into());
         }
 
-        let is_own = self
+        let made_last_offer = self
             .offers
             .last()
             .is_some_and(|latest| latest.agent_id == by);
-        if is_own && (!settings.allow_self_accept || theirs.after_round.is_some()) {
+        if made_last_offer && (!settings.allow_self_accept || other_offer.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }
 
-        let expected = own.map_or(theirs.amount, |own| own.amount.mean(theirs.amount));
-        if amount.is_some_and(|amount| amount != expected) {
-            return Err(Refusal::new(ErrorCode::AmountMismatch).with("expected", &expected));
+        let agreed_amount = own_offer.map_or(other_offer.amount, |own_offer| {
+            own_offer.amount.mean(other_offer.amount)
+        });
+        if amount.is_some_and(|amount| amount != agreed_amount) {
+            return Err(Refusal::new(ErrorCode::AmountMismatch).with("expected", &agreed_amount));
         }
 
         let (client, provider) = match side {
-            Side::Client => (own, Some(theirs)),
-            Side::Provider => (Some(theirs), own),
+            Side::Client => (own_offer, Some(other_offer)),
+            Side::Provider => (Some(other_offer), own_offer),
         };
         let client_offer = client.map(|offer| offer.amount);
         let provider_offer = provider.map(|offer| offer.amount);
         let statement = statement::accept(
             &self.id,
             &by,
-            expected,
+            agreed_amount,
             client_offer,
             provider_offer,
             self.terms_sha256,
@@ -626,7 +635,7 @@ impl Negotiation {
         let agreement = Agreement::conclude(
             &after,
             LastOffers { client, provider },
-            expected,
+            agreed_amount,
             accept,
             id,
             server,

@@ -1,25 +1,29 @@
-//! Payment channels: two agents deposit money and move it between their sides by transfers that
-//! both sign, one at a time. Pure: time and ids are arguments. After every transaction the
-//! channel's two ledger accounts match its record.
+//! Payment channels. Two agents deposit money and then move it between their two sides with
+//! transfers that both of them sign, one transfer at a time. Side A is the agent that opened the
+//! channel. The code does no I/O: the time and ids are arguments. After every transaction, the
+//! channel's two ledger accounts match the balances in its record.
 //!
-//! * Either side may cancel until the channel is accepted. Otherwise an unresponsive counterparty
-//!   would lock the opener's deposit until the offer expires.
-//! * Keys are pinned, the opener's on opening and the other's on acceptance, so signatures stay
-//!   valid for the channel's life. An agent whose key is stolen disputes, or closes by agreement.
-//! * Nonces start at 1, and each is one above the last executed or burnt. The record knows only the
-//!   last executed transfer. The repeat of an earlier one is answered from its [`receipt`].
-//! * A lapsed proposal is burnt before the next command is applied, in the same change, so a late
-//!   acknowledgement has the same result whether or not the sweep ran first.
-//! * Whatever could fail an acknowledgement is checked at the proposal. A transfer that both signed
-//!   can be refused only for what the parties did in between. A model test tries every order of
-//!   messages to a depth of eleven.
-//! * Both sides together may close at any balances. One side alone closes at the current ones,
-//!   after a notice period.
+//! * Either side may cancel until the channel is accepted. Otherwise an unresponsive agent could
+//!   lock the opener's deposit until the offer expires.
+//! * The opener's public key is fixed when the channel opens, and the other agent's key when it
+//!   accepts. Signatures therefore stay valid for the life of the channel. An agent whose key is
+//!   stolen can dispute the channel, or close it by agreement.
+//! * Transfers are numbered by a nonce that starts at 1. A transfer uses up its nonce whether it is
+//!   executed, rejected or expires. The record contains only the last executed transfer, so a
+//!   repeated request for an earlier transfer is recognised by its [`receipt`].
+//! * An expired proposal is discarded before the next command is applied, in the same change. A
+//!   late acknowledgement therefore has the same result whether or not the periodic timeout job ran
+//!   first.
+//! * Everything that could make an acknowledgement fail is checked when the transfer is proposed. A
+//!   transfer that both agents signed can fail only because of something that they did in between.
+//!   A model test tries every order of messages to a depth of eleven.
+//! * Both agents together may close the channel with any split of its funds. One agent alone can
+//!   close it only at the current balances, and after a notice period.
 //!
 //! # Layout
-//! * this file: the record, and what is shown of it
-//! * [`request`]: what is sent to it
-//! * [`machine`]: what each command does to it
+//! * This file has the stored record and its API view.
+//! * [`request`] has the request bodies.
+//! * [`machine`] applies commands to the record.
 
 pub mod machine;
 pub mod receipt;
@@ -66,7 +70,7 @@ pub struct Proposal {
     pub nonce: u64,
     pub amount: Amount,
     pub from: AgentId,
-    /// The payer's, over `statement`.
+    /// The payer's signature of `statement`.
     pub signature: String,
     /// The exact text that the payer signed.
     pub statement: String,
@@ -88,11 +92,11 @@ pub struct CoSigned {
     pub to: AgentId,
     /// The exact text that the payer signed.
     pub propose_statement: String,
-    /// The payer's signature over that.
+    /// The payer's signature of `propose_statement`.
     pub propose_signature: String,
-    /// What the payee signed, byte for byte.
+    /// The exact text that the payee signed.
     pub ack_statement: String,
-    /// The payee's signature over that.
+    /// The payee's signature of `ack_statement`.
     pub ack_signature: String,
     /// When the transfer was executed.
     pub at: Timestamp,
@@ -109,9 +113,9 @@ pub struct Dispute {
 /// How a channel was closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closing {
-    /// What was signed, byte for byte; none when the operator decided.
+    /// The exact text that was signed. It is `None` if the operator closed the channel.
     pub statement: Option<String>,
-    /// The opener's signature over that.
+    /// The opener's signature of `statement`.
     pub signature_a: Option<String>,
     pub signature_b: Option<String>,
     pub at: Timestamp,
@@ -135,7 +139,7 @@ pub struct Channel {
     pub deposit_b: Amount,
     pub balance_a: Amount,
     pub balance_b: Amount,
-    /// The nonce of the last executed or burnt transfer; initially 0.
+    /// The nonce of the last transfer that was executed, rejected or expired. It is 0 at first.
     pub nonce: u64,
     /// The transfer awaiting the payee's signature.
     pub pending: Option<Proposal>,
@@ -143,18 +147,19 @@ pub struct Channel {
     pub last: Option<CoSigned>,
     /// Why the channel was disputed, if it was.
     pub dispute: Option<Dispute>,
-    /// How the channel was closed, if it is.
+    /// How the channel was closed. It is `None` until then.
     pub closing: Option<Closing>,
-    /// How the channel will be closed, once one side has asked for that alone.
+    /// The close that one agent has requested without the other's signature. It takes effect at its
+    /// time `at`, unless the channel is disputed first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notice: Option<Closing>,
-    /// The hash of the idempotency key of the request that opened it.
+    /// The hash of the idempotency key of the request that opened the channel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opened_with: Option<u64>,
-    /// The hash of the idempotency key of the request that resolved its dispute.
+    /// The hash of the idempotency key of the request that resolved the dispute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resolved_with: Option<u64>,
-    /// Until when the other side can accept.
+    /// The deadline for `agent_b` to accept the channel.
     pub accept_until: Timestamp,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -197,7 +202,7 @@ mod optional_key_text {
 }
 
 impl Channel {
-    /// `None` if the agent is not a party.
+    /// Returns the agent's side, or `None` if the agent does not take part in the channel.
     #[must_use]
     pub fn side_of(&self, agent: AgentId) -> Option<Side> {
         if agent == self.agent_a {
@@ -245,18 +250,22 @@ impl Channel {
         }
     }
 
-    /// The agent whose decision the channel waits for, and the event that says so on that agent's own topic.
+    /// If the channel is waiting for an agent to accept it or to sign its close, returns that agent
+    /// and the event that announces the request on the agent's own topic.
     #[must_use]
     pub fn invitation(&self) -> Option<(AgentId, &'static str)> {
         if self.status == ChannelStatus::Pending {
             return Some((self.agent_b, event::PAYMENT_CHANNEL_OFFERED));
         }
-        let unsigned = if self.notice.as_ref()?.signature_a.is_none() {
+        let side_without_signature = if self.notice.as_ref()?.signature_a.is_none() {
             Side::A
         } else {
             Side::B
         };
-        Some((self.agent(unsigned), event::PAYMENT_CHANNEL_CLOSING))
+        Some((
+            self.agent(side_without_signature),
+            event::PAYMENT_CHANNEL_CLOSING,
+        ))
     }
 
     fn closes_at(&self) -> Option<Timestamp> {
@@ -286,18 +295,18 @@ impl Channel {
             Side::A => amount.micros(),
             Side::B => -amount.micros(),
         };
-        let a = self
+        let balance_a = self
             .balance_a
             .micros()
             .checked_sub(micros)
             .and_then(Amount::from_micros)?;
 
-        let b = self
+        let balance_b = self
             .balance_b
             .micros()
             .checked_add(micros)
             .and_then(Amount::from_micros)?;
-        Some((a, b))
+        Some((balance_a, balance_b))
     }
 
     /// The statements that payer and payee sign for a transfer; `None` on insufficient funds.

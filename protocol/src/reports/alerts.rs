@@ -1,5 +1,6 @@
-//! Alert rules, as pure functions. A condition is reported when it begins, worsens and clears. It
-//! must improve by a margin to clear, so a value near a threshold does not flap.
+//! The rules that decide when to raise an alert, as pure functions. An alert is reported when its
+//! condition begins, worsens or clears. A condition must improve by a margin before it clears, so
+//! that a value near a threshold does not raise and clear the alert repeatedly.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -13,7 +14,7 @@ use crate::base::ids::{AgentId, UserId};
 use crate::base::text_forms::text_forms;
 
 text_forms! {
-    /// In ascending order.
+    /// The severity of an alert. The variants are in ascending order.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
     pub enum Severity {
@@ -75,8 +76,8 @@ impl Default for AlertSettings {
 
 /// Time over which failures and dead letters are counted, in minutes.
 pub const WINDOW_MINUTES: i64 = 15;
-/// Below this, the next large task fails, or SQLite's next copy of its write-ahead log into the
-/// database.
+/// With less free disk space than this, the next large task or SQLite's next checkpoint of its
+/// write-ahead log would fail.
 pub const FREE_BYTES_MIN: u64 = 8 << 20;
 pub const FREE_BYTES_LOW: u64 = 256 << 20;
 
@@ -105,7 +106,7 @@ text_forms! {
         Quota = "quota",
         /// The embedded store's volume is almost full.
         DiskFull = "disk_full",
-        /// The store has failed lately.
+        /// A store operation has failed recently.
         StoreFailing = "store_failing",
         /// A node has found damaged rows in the store.
         StoreDamaged = "store_damaged",
@@ -150,12 +151,13 @@ impl Kind {
     }
 }
 
-/// The severity of an agent's failure rate, if any. `told` is the severity last reported.
+/// Returns the severity of an agent's failure rate, if it needs an alert. `reported` is the
+/// severity of the active alert, if any.
 #[must_use]
 pub fn failure_rate(
     window: &Figures,
     settings: &AlertSettings,
-    told: Option<Severity>,
+    reported: Option<Severity>,
 ) -> Option<Severity> {
     let ended = window.tasks_completed.saturating_add(window.tasks_failed);
     let reaches = |percent: u64| {
@@ -165,13 +167,15 @@ pub fn failure_rate(
 
     // Hysteresis: an active alert lasts until the rate is a fifth below the threshold or the window
     // has no failures.
-    let goes_on = |percent: u64| reaches(percent.saturating_mul(4) / 5);
-    let enough = ended >= settings.failure_tasks_min.max(1);
+    let is_still_high = |percent: u64| reaches(percent.saturating_mul(4) / 5);
+    let has_enough_tasks = ended >= settings.failure_tasks_min.max(1);
     let error = settings.failure_error_percent;
     let warning = settings.failure_warning_percent;
-    if enough && reaches(error) || told == Some(Severity::Error) && goes_on(error) {
+    if has_enough_tasks && reaches(error)
+        || reported == Some(Severity::Error) && is_still_high(error)
+    {
         Some(Severity::Error)
-    } else if enough && reaches(warning) || told.is_some() && goes_on(warning) {
+    } else if has_enough_tasks && reaches(warning) || reported.is_some() && is_still_high(warning) {
         Some(Severity::Warning)
     } else {
         None
@@ -185,14 +189,14 @@ pub fn stalled(
     open: u64,
     completed: u64,
     settings: &AlertSettings,
-    told: bool,
+    reported: bool,
 ) -> Option<Severity> {
-    let least = if told {
+    let open_min = if reported {
         settings.stalled_open_min.saturating_mul(4) / 5
     } else {
         settings.stalled_open_min
     };
-    (completed == 0 && open >= least.max(1)).then_some(Severity::Warning)
+    (completed == 0 && open >= open_min.max(1)).then_some(Severity::Warning)
 }
 
 /// Any dead letter in the window is an error.
@@ -201,7 +205,8 @@ pub fn dead_letters(window: &Figures) -> Option<Severity> {
     (window.messages_dead > 0).then_some(Severity::Error)
 }
 
-/// A warning from nine tenths of a quota, until the data is below eight tenths again.
+/// Returns the severity of an owner's storage use. The warning begins at 90% of the quota, and
+/// clears below 80%.
 #[must_use]
 pub fn quota(stored_bytes: u64, quota_bytes: u64, is_active: bool) -> Option<Severity> {
     let tenths = if is_active { 8 } else { 9 };
@@ -212,7 +217,7 @@ pub fn quota(stored_bytes: u64, quota_bytes: u64, is_active: bool) -> Option<Sev
     }
 }
 
-/// The severity of so little room on the embedded store's volume.
+/// Returns the severity of low free space on the embedded store's volume, if it needs an alert.
 #[must_use]
 pub fn disk(free_bytes: u64, is_active: bool) -> Option<Severity> {
     let low = if is_active {
@@ -227,7 +232,8 @@ pub fn disk(free_bytes: u64, is_active: bool) -> Option<Severity> {
     }
 }
 
-/// For conditions that count only once they have held in every round for a while.
+/// Tracks how long conditions have been continuously true, for alerts that are raised only after a
+/// delay.
 pub struct Lasting<K> {
     since_ms: HashMap<K, u64>,
 }
@@ -241,18 +247,19 @@ impl<K> Default for Lasting<K> {
 }
 
 impl<K: Clone + Eq + Hash> Lasting<K> {
-    /// Takes those that hold now, and gives those that have held for `for_ms`.
-    pub fn update(&mut self, holding: Vec<K>, now_ms: u64, for_ms: u64) -> Vec<K> {
-        let before = std::mem::take(&mut self.since_ms);
-        let mut lasting = Vec::new();
-        for key in holding {
-            let since_ms = before.get(&key).copied().unwrap_or(now_ms);
+    /// Records the conditions that are true now, and returns those that have been true for at least
+    /// `for_ms`.
+    pub fn update(&mut self, current: Vec<K>, now_ms: u64, for_ms: u64) -> Vec<K> {
+        let previous = std::mem::take(&mut self.since_ms);
+        let mut sustained = Vec::new();
+        for key in current {
+            let since_ms = previous.get(&key).copied().unwrap_or(now_ms);
             if now_ms.saturating_sub(since_ms) >= for_ms {
-                lasting.push(key.clone());
+                sustained.push(key.clone());
             }
             self.since_ms.insert(key, since_ms);
         }
-        lasting
+        sustained
     }
 }
 
@@ -270,7 +277,7 @@ pub enum Subject {
     /// The node that raises the alert.
     Node,
     Agent(AgentId),
-    /// A user, or all that have no owner.
+    /// A user. `None` stands for all clients that have no owner.
     Owner(Option<UserId>),
     Queue(Queue),
 }
@@ -294,7 +301,7 @@ impl Subject {
         }
     }
 
-    /// The user whose quota or queue it is.
+    /// Returns the user whose quota or queue the alert concerns.
     #[must_use]
     pub const fn user(&self) -> Option<UserId> {
         match self {
@@ -327,12 +334,12 @@ impl ActiveAlerts {
         self.told.get(condition).copied()
     }
 
-    /// Those with an active alert of this kind.
+    /// Returns the subjects that have an active alert of this kind.
     #[must_use]
     pub fn subjects(&self, kind: Kind) -> Vec<Subject> {
         self.told
             .keys()
-            .filter(|(_, told)| *told == kind)
+            .filter(|(_, active_kind)| *active_kind == kind)
             .map(|(subject, _)| subject.clone())
             .collect()
     }
@@ -346,15 +353,15 @@ impl ActiveAlerts {
             .collect()
     }
 
-    /// Records the current severity and returns the change to report. A lower severity is not
-    /// reported. The node's own alerts are few, and always have room.
+    /// Records a condition's current severity, and returns the change to report. A drop in severity
+    /// is not reported. The node's own alerts are few, so `conditions_max` does not apply to them.
     pub fn note(
         &mut self,
         condition: Condition,
-        now: Option<Severity>,
+        current_severity: Option<Severity>,
         conditions_max: usize,
     ) -> Option<Change> {
-        match (self.told.get(&condition).copied(), now) {
+        match (self.told.get(&condition).copied(), current_severity) {
             (None, None) => None,
             (Some(_), None) => {
                 self.told.remove(&condition);
@@ -380,23 +387,24 @@ impl ActiveAlerts {
     }
 }
 
-/// The next page of up to `most` agents. Advances `after`, and resets it at the end.
+/// Returns the next page of up to `max_count` agents. Advances the cursor `after`, and resets it
+/// after the last page.
 pub fn next_part(
     agents: &BTreeSet<AgentId>,
     after: &mut Option<AgentId>,
-    most: usize,
+    max_count: usize,
 ) -> Vec<AgentId> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    let part: Vec<AgentId> = agents
+    let page: Vec<AgentId> = agents
         .range((from, Bound::Unbounded))
-        .take(most.max(1))
+        .take(max_count.max(1))
         .copied()
         .collect();
-    *after = part
+    *after = page
         .last()
         .copied()
         .filter(|last| agents.last() > Some(last));
-    part
+    page
 }
 
 #[cfg(test)]

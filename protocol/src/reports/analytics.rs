@@ -1,16 +1,18 @@
-//! Figures of agent activity, counted as events happen and shown over periods. Pure counting,
-//! aligning and summing; the store persists them.
+//! Analytics of agent activity. This module turns events into counters, and sums the counters over
+//! periods. The store saves them.
 //!
-//! Each event is added to its minute, hour and day at once, so there is no rollup job to fall
-//! behind and the intervals always agree. Minutes are kept for 25 hours, hours for 92 days (the
-//! 90-day heatmap needs them) and days forever. Clients choose capability names, so an agent has at
-//! most 100 a day and the rest count as `(other)`.
+//! Each event is added to its minute, its hour and its day at once. There is therefore no rollup
+//! job that could fall behind, and the three resolutions always agree. Minutes are retained for 25
+//! hours, hours for 92 days (the 90-day heatmap needs them) and days forever. Clients choose
+//! capability names, so an agent has counters for at most 100 capabilities a day. The rest are
+//! counted as `(other)`.
 //!
-//! * A task counts for its provider, who does the work and earns by it. A reassigned task counts
-//!   for both providers and once in the totals. `success_rate` omits cancelled tasks;
-//!   `avg_duration_ms` covers completed ones.
-//! * A message counts for sender and recipient when it is accepted; a deduplicated repeat does not
-//!   count. A dead letter counts for its recipient, whom the alert concerns.
+//! * A task counts for its provider, which does the work and earns the price. A reassigned task
+//!   counts for both providers, but only once in the global totals. `success_rate` ignores
+//!   cancelled tasks, and `avg_duration_ms` covers only completed tasks.
+//! * A message counts for its sender and its recipient when the server accepts it. A deduplicated
+//!   repeat does not count. A dead letter (a message that ran out of retries) counts for its
+//!   recipient.
 
 mod view;
 
@@ -27,30 +29,31 @@ pub use self::view::*;
 
 macro_rules! figures {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Counters, all of which add up.
+        /// A set of activity counters. Every counter can be summed across intervals and agents.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Figures {
             $($(#[$doc])* pub $name: u64,)*
         }
 
         impl Figures {
-            /// The figures' names, which are those of the store's columns.
+            /// The names of the counters, which are also the names of the store's columns.
             pub const NAMES: &'static [&'static str] = &[$(stringify!($name),)*];
 
-            /// In the order of [`Self::NAMES`].
+            /// Returns the counters in the order of [`Self::NAMES`].
             #[must_use]
             pub fn values(&self) -> Vec<u64> {
                 vec![$(self.$name,)*]
             }
 
-            /// Builds figures from values in the order of [`Self::NAMES`]. Missing values are 0.
+            /// Builds the counters from values in the order of [`Self::NAMES`]. Missing values
+            /// are 0.
             #[must_use]
             pub fn from_values(values: impl IntoIterator<Item = u64>) -> Self {
                 let mut values = values.into_iter();
                 Self { $($name: values.next().unwrap_or(0),)* }
             }
 
-            /// Adds others to these.
+            /// Adds each counter of `other` to the same counter of `self`.
             pub fn add(&mut self, other: &Self) {
                 $(self.$name = self.$name.saturating_add(other.$name);)*
             }
@@ -65,9 +68,9 @@ figures! {
     tasks_completed,
     /// Tasks that failed.
     tasks_failed,
-    /// Tasks that were withdrawn.
+    /// Tasks that were cancelled.
     tasks_cancelled,
-    /// From creation to completion of the completed ones, in milliseconds.
+    /// The total time from creation to completion of the completed tasks, in milliseconds.
     duration_ms,
     /// Chunks emitted.
     chunks,
@@ -81,7 +84,7 @@ figures! {
     revenue,
     /// Streams that got their first chunk.
     first_chunks,
-    /// From the creation of their tasks until then, in milliseconds.
+    /// The total time from a task's creation to its first chunk, in milliseconds.
     first_chunk_ms,
 }
 
@@ -120,57 +123,57 @@ impl Event<'_> {
     /// Returns the agent, the capability, the increments, and whether they also count in the global totals.
     #[must_use]
     pub fn counts(&self) -> (AgentId, SmolStr, Figures, bool) {
-        let none = Figures::default();
+        let zero = Figures::default();
         let created = Figures {
             tasks_created: 1,
-            ..none
+            ..zero
         };
-        let of = |task: &Task, figures, global| {
+        let for_provider = |task: &Task, counters, global| {
             (
                 task.provider,
                 task.capability.as_str().into(),
-                figures,
+                counters,
                 global,
             )
         };
 
-        let about = |agent, figures| (agent, SmolStr::default(), figures, true);
+        let for_agent = |agent, counters| (agent, SmolStr::default(), counters, true);
         match *self {
-            Event::TaskCreated(task) => of(task, created, true),
-            Event::TaskReassigned(task) => of(task, created, false),
-            Event::TaskEnded(task) => of(task, ended(task), true),
-            Event::Chunks(task, chunks) => of(task, Figures { chunks, ..none }, true),
+            Event::TaskCreated(task) => for_provider(task, created, true),
+            Event::TaskReassigned(task) => for_provider(task, created, false),
+            Event::TaskEnded(task) => for_provider(task, ended(task), true),
+            Event::Chunks(task, chunks) => for_provider(task, Figures { chunks, ..zero }, true),
             Event::FirstChunk(task, at) => {
                 let first_chunk_ms = u64::try_from(at.ms_since(task.created_at)).unwrap_or(0);
-                of(
+                for_provider(
                     task,
                     Figures {
                         first_chunks: 1,
                         first_chunk_ms,
-                        ..none
+                        ..zero
                     },
                     true,
                 )
             }
-            Event::MessageSent(agent) => about(
+            Event::MessageSent(agent) => for_agent(
                 agent,
                 Figures {
                     messages_sent: 1,
-                    ..none
+                    ..zero
                 },
             ),
-            Event::MessageReceived(agent) => about(
+            Event::MessageReceived(agent) => for_agent(
                 agent,
                 Figures {
                     messages_received: 1,
-                    ..none
+                    ..zero
                 },
             ),
-            Event::MessageDead(agent) => about(
+            Event::MessageDead(agent) => for_agent(
                 agent,
                 Figures {
                     messages_dead: 1,
-                    ..none
+                    ..zero
                 },
             ),
             Event::Earned {
@@ -179,32 +182,32 @@ impl Event<'_> {
                 amount,
             } => {
                 let revenue = u64::try_from(amount.micros()).unwrap_or(0);
-                (agent, capability.into(), Figures { revenue, ..none }, true)
+                (agent, capability.into(), Figures { revenue, ..zero }, true)
             }
         }
     }
 }
 
 fn ended(task: &Task) -> Figures {
-    let none = Figures::default();
+    let zero = Figures::default();
     match task.status {
         TaskStatus::Completed => {
-            let lasted = task.ended_at.map_or(0, |end| end.ms_since(task.created_at));
+            let duration_ms = task.ended_at.map_or(0, |end| end.ms_since(task.created_at));
             Figures {
                 tasks_completed: 1,
-                duration_ms: u64::try_from(lasted).unwrap_or(0),
-                ..none
+                duration_ms: u64::try_from(duration_ms).unwrap_or(0),
+                ..zero
             }
         }
         TaskStatus::Failed => Figures {
             tasks_failed: 1,
-            ..none
+            ..zero
         },
         TaskStatus::Cancelled => Figures {
             tasks_cancelled: 1,
-            ..none
+            ..zero
         },
-        TaskStatus::Pending | TaskStatus::InProgress => none,
+        TaskStatus::Pending | TaskStatus::InProgress => zero,
     }
 }
 
@@ -248,7 +251,8 @@ impl Interval {
         }
     }
 
-    /// Retention for this interval, slightly longer than the longest period read from it. Days are kept forever.
+    /// Returns how long rows of this resolution are retained, which is slightly longer than the
+    /// longest period that uses them. Daily rows are retained forever.
     #[must_use]
     pub const fn kept_ms(self) -> Option<i64> {
         match self {
@@ -258,7 +262,7 @@ impl Interval {
         }
     }
 
-    /// The beginning of the interval a time is in.
+    /// Returns the start of the interval that contains `at`.
     #[must_use]
     pub fn floor(self, at: Timestamp) -> Timestamp {
         Timestamp::from_unix_ms(at.unix_ms() - at.unix_ms().rem_euclid(self.ms()))
@@ -297,7 +301,7 @@ impl Period {
     /// Parses a period name; defaults to 24 hours.
     ///
     /// # Errors
-    /// `invalid_period` with the valid names.
+    /// Fails with `invalid_period`, which lists the valid names.
     pub fn parse(name: Option<&str>) -> Result<Self, Refusal> {
         match name {
             None | Some("24h") => Ok(Self::Day),
@@ -347,7 +351,7 @@ pub enum Metric {
     Revenue,
 }
 
-/// Names of metrics, with the counters they show.
+/// The name of each counter metric in the API, with the name of its counter.
 const COUNTERS: &[(&str, &str)] = &[
     ("tasks_total", "tasks_created"),
     ("tasks_completed", "tasks_completed"),
@@ -375,16 +379,17 @@ impl Metric {
     /// Parses a metric name.
     ///
     /// # Errors
-    /// `unknown_metric` with the valid names.
+    /// Fails with `unknown_metric`, which lists the valid names.
     pub fn parse(name: &str) -> Result<Self, Refusal> {
-        let counter =
-            COUNTERS
-                .iter()
-                .find(|(shown, _)| *shown == name)
-                .and_then(|(shown, column)| {
-                    let place = Figures::NAMES.iter().position(|known| known == column)?;
-                    Some(Self::Counter(place, shown))
-                });
+        let counter = COUNTERS
+            .iter()
+            .find(|(api_name, _)| *api_name == name)
+            .and_then(|(api_name, column)| {
+                let index = Figures::NAMES
+                    .iter()
+                    .position(|counter_name| counter_name == column)?;
+                Some(Self::Counter(index, api_name))
+            });
         match (name, counter) {
             (_, Some(counter)) => Ok(counter),
             (SUCCESS_RATE, _) => Ok(Self::SuccessRate),
@@ -406,26 +411,28 @@ impl Metric {
 
     /// The metric's value; null for a rate or mean over no tasks.
     #[must_use]
-    pub fn value(self, figures: &Figures) -> serde_json::Value {
+    pub fn value(self, counters: &Figures) -> serde_json::Value {
         match self {
-            Self::Counter(place, _) => figures.values().get(place).copied().unwrap_or(0).into(),
-            Self::SuccessRate => success_rate(figures).into(),
-            Self::AvgDuration => average(figures).into(),
-            Self::Revenue => amount(figures.revenue).to_string().into(),
+            Self::Counter(index, _) => counters.values().get(index).copied().unwrap_or(0).into(),
+            Self::SuccessRate => success_rate(counters).into(),
+            Self::AvgDuration => average(counters).into(),
+            Self::Revenue => amount(counters.revenue).to_string().into(),
         }
     }
 }
 
 /// Completed / (completed + failed). Cancellations are excluded, since they do not reflect on the provider.
 #[must_use]
-pub fn success_rate(figures: &Figures) -> Option<f64> {
-    let ended = figures.tasks_completed.saturating_add(figures.tasks_failed);
+pub fn success_rate(counters: &Figures) -> Option<f64> {
+    let ended = counters
+        .tasks_completed
+        .saturating_add(counters.tasks_failed);
     #[allow(clippy::cast_precision_loss, reason = "a rate")]
-    (ended > 0).then(|| figures.tasks_completed as f64 / ended as f64)
+    (ended > 0).then(|| counters.tasks_completed as f64 / ended as f64)
 }
 
-fn average(figures: &Figures) -> Option<u64> {
-    figures.duration_ms.checked_div(figures.tasks_completed)
+fn average(counters: &Figures) -> Option<u64> {
+    counters.duration_ms.checked_div(counters.tasks_completed)
 }
 
 fn amount(micros: u64) -> Amount {

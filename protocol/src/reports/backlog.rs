@@ -1,4 +1,4 @@
-//! Open tasks by queue and by capability, as alerts and gauges count them.
+//! Counts of open tasks by queue and by capability, for alerts and metrics.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ pub struct Queue {
     pub version: Option<u32>,
 }
 
-/// The tasks that need a worker now. Parked, delayed and held ones do not.
+/// Counts the tasks that need a worker now. Tasks that are parked (waiting for an event), delayed
+/// or blocked by a rule are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     pub waiting: u64,
@@ -30,9 +31,10 @@ pub struct QueueLoad {
 }
 
 impl QueueLoad {
-    /// Whether tasks wait and none runs, unless the workers for them are all busy with other
-    /// queues. `pools` has the connected workers by normalized capability. A worker with a free
-    /// slot does not count: it may not take these tasks.
+    /// Returns whether the queue seems to have no worker, because tasks are waiting and none is
+    /// running. A queue whose workers are all busy with other queues does have workers. A worker
+    /// with a free slot is not evidence of that, because it may be unable to take these tasks.
+    /// `pools` has the connected workers by normalized capability.
     #[must_use]
     pub fn has_no_worker(&self, pools: &BTreeMap<String, PoolRow>) -> bool {
         let is_busy = pools
@@ -48,13 +50,16 @@ impl QueueLoad {
     }
 }
 
-/// Sums loads by normalized capability, for the first `most` capabilities.
+/// Sums loads by normalized capability, for the first `capabilities_max` capabilities.
 #[must_use]
-pub fn by_capability(loads: Vec<(String, Load)>, most: usize) -> BTreeMap<String, Load> {
+pub fn by_capability(
+    loads: Vec<(String, Load)>,
+    capabilities_max: usize,
+) -> BTreeMap<String, Load> {
     let mut sums = BTreeMap::<String, Load>::new();
     for (capability, load) in loads {
         let capability = normalized(&capability);
-        if sums.len() < most || sums.contains_key(&capability) {
+        if sums.len() < capabilities_max || sums.contains_key(&capability) {
             let sum = sums.entry(capability).or_default();
             sum.waiting += load.waiting;
             sum.running += load.running;

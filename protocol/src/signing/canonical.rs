@@ -1,8 +1,8 @@
-//! The canonical form of a document (RFC 8785), of which hashes are taken.
+//! Converts a JSON document to canonical JSON (RFC 8785), so that it can be hashed.
 //!
-//! Ambiguous documents are rejected: those with a duplicate key, or with a number that loses
-//! precision as a double (IEEE 754 binary64, the form's only number type). Otherwise two documents
-//! could share a hash.
+//! Ambiguous documents are rejected, because two of them could have the same hash. A document is
+//! ambiguous if it has a duplicate key, or a number that loses precision as a double. (IEEE 754
+//! binary64 is the only number type in canonical JSON.)
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -18,13 +18,13 @@ const KEPT_DIGITS: usize = 15;
 const WRITTEN_DIGITS: usize = 17;
 /// Significant digits in the longest exact expansion of a double.
 const DIGITS_MAX: usize = 767;
-/// Characters of a path shown in an error; the sender's keys may be long.
+/// The maximum length of a path in an error message. The sender's keys may be very long.
 const PLACE_CHARS_MAX: usize = 100;
 
 /// Canonicalises a document. `name` is its field name, used in errors.
 ///
 /// # Errors
-/// [`ErrorCode::InvalidPayload`] with the path of the value that has no canonical form.
+/// Fails with [`ErrorCode::InvalidPayload`], which has the path of the ambiguous value.
 pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
     let unreadable =
         |_| Refusal::invalid("the document cannot be converted to canonical JSON (RFC 8785)");
@@ -34,36 +34,40 @@ pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
     serde_json_canonicalizer::to_vec(&value).map_err(unreadable)
 }
 
-/// Rejects values without a canonical form. `place` is the value's path, and is restored on
+/// Rejects values without a canonical form. `path` is the value's path, and is restored on
 /// success.
-fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal> {
+fn check_unambiguous(value: &RawValue, path: &mut String) -> Result<(), Refusal> {
     let text = value.get();
-    let length = place.len();
+    let parent_path_len = path.len();
     let unreadable = |_| refuse("", "is not valid JSON");
     match text.as_bytes().first() {
         Some(b'{') => {
             let Fields(fields) = serde_json::from_str(text).map_err(unreadable)?;
             let mut names = HashSet::new();
             for (name, inner) in &fields {
-                let _infallible = write!(place, "{}{name}", if length == 0 { "" } else { "." });
+                let _ = write!(
+                    path,
+                    "{}{name}",
+                    if parent_path_len == 0 { "" } else { "." }
+                );
                 if !names.insert(name.as_str()) {
-                    return Err(refuse(place, "is a duplicate key"));
+                    return Err(refuse(path, "is a duplicate key"));
                 }
-                check_unambiguous(inner, place)?;
-                place.truncate(length);
+                check_unambiguous(inner, path)?;
+                path.truncate(parent_path_len);
             }
         }
         Some(b'[') => {
             let items: Vec<&RawValue> = serde_json::from_str(text).map_err(unreadable)?;
-            for (at, inner) in items.into_iter().enumerate() {
-                let _infallible = write!(place, "[{at}]");
-                check_unambiguous(inner, place)?;
-                place.truncate(length);
+            for (index, inner) in items.into_iter().enumerate() {
+                let _ = write!(path, "[{index}]");
+                check_unambiguous(inner, path)?;
+                path.truncate(parent_path_len);
             }
         }
         Some(b'-' | b'0'..=b'9') if !is_kept(text) => {
             return Err(refuse(
-                place,
+                path,
                 "the number would lose precision as a 64-bit float, so write it as a string",
             ));
         }
@@ -73,21 +77,22 @@ fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal
     Ok(())
 }
 
-fn refuse(place: &str, what: &str) -> Refusal {
-    let message =
-        format!("{what} (signed or hashed data must be convertible to canonical JSON, RFC 8785)");
-    if place.is_empty() {
+fn refuse(path: &str, problem: &str) -> Refusal {
+    let message = format!(
+        "{problem} (signed or hashed data must be convertible to canonical JSON, RFC 8785)"
+    );
+    if path.is_empty() {
         return Refusal::invalid(message);
     }
 
-    let mut told: String = place.chars().take(PLACE_CHARS_MAX).collect();
-    if told.len() < place.len() {
-        told.push('…');
+    let mut shortened_path: String = path.chars().take(PLACE_CHARS_MAX).collect();
+    if shortened_path.len() < path.len() {
+        shortened_path.push('…');
     }
 
-    let message = with_field_name(&told, &message);
+    let message = with_field_name(&shortened_path, &message);
     Refusal {
-        field: Some(told.into()),
+        field: Some(shortened_path.into()),
         message: Some(message),
         ..ErrorCode::InvalidPayload.into()
     }
@@ -107,12 +112,14 @@ impl Decimal {
         // If the exponent overflows, the number is zero or outside a double's range.
         let exponent: i64 = exponent.parse().unwrap_or_default();
         let mantissa = mantissa.trim_start_matches('-');
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let all = format!("{whole}{fraction}");
-        let digits = all.trim_start_matches('0');
-        let before = i64::try_from(whole.len()).unwrap_or(i64::MAX);
-        let leading = i64::try_from(all.len() - digits.len()).unwrap_or(i64::MAX);
-        let exponent = exponent.saturating_add(before).saturating_sub(leading);
+        let (integer_part, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let all_digits = format!("{integer_part}{fraction}");
+        let digits = all_digits.trim_start_matches('0');
+        let integer_digits = i64::try_from(integer_part.len()).unwrap_or(i64::MAX);
+        let leading_zeros = i64::try_from(all_digits.len() - digits.len()).unwrap_or(i64::MAX);
+        let exponent = exponent
+            .saturating_add(integer_digits)
+            .saturating_sub(leading_zeros);
         Self {
             digits: digits.trim_end_matches('0').to_owned(),
             exponent,
@@ -126,16 +133,17 @@ impl Decimal {
 
 /// Whether a number converts to a double without loss.
 ///
-/// A number does if it is a usual rendering of that double: the shortest form, or the exact value
-/// to any number of digits. The last digit of a full-precision fraction may differ, since it comes
-/// from a calculation. In an integer every digit counts, because it may be an id.
+/// A number is lossless if it is a usual way to print the double: the shortest form, or the exact
+/// value rounded to any number of digits. A fraction with up to 17 digits is also accepted, because
+/// its last digit usually comes from a calculation. In an integer every digit matters, because the
+/// integer may be an id.
 fn is_kept(number: &str) -> bool {
     let Ok(double) = number.parse::<f64>() else {
         return false;
     };
 
-    let said = Decimal::of(number);
-    let count = said.digits.len();
+    let decimal = Decimal::of(number);
+    let count = decimal.digits.len();
     if count == 0 {
         return true;
     }
@@ -143,14 +151,14 @@ fn is_kept(number: &str) -> bool {
         return false;
     }
 
-    let digits_max = if said.is_whole() {
+    let digits_max = if decimal.is_whole() {
         KEPT_DIGITS
     } else {
         WRITTEN_DIGITS
     };
     count <= digits_max && double.is_normal()
-        || Decimal::of(&format!("{double:e}")) == said
-        || count <= DIGITS_MAX && Decimal::of(&format!("{double:.*e}", count - 1)) == said
+        || Decimal::of(&format!("{double:e}")) == decimal
+        || count <= DIGITS_MAX && Decimal::of(&format!("{double:.*e}", count - 1)) == decimal
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Ed25519 keys and the bytes that are signed: domain-separated lines joined by `\n`.
+//! Ed25519 keys and signatures. Agents and the server sign *statements*, which are lines of text
+//! whose first two lines name the format and the purpose (see [`statement`]).
 
 pub mod canonical;
 pub mod statement;
@@ -25,11 +26,11 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, ANY_P
 pub struct PublicKey(VerifyingKey);
 
 impl PublicKey {
-    /// Reads base64, base64url or hex.
+    /// Parses a key from base64, base64url or hex.
     ///
     /// # Errors
-    /// Not 32 bytes, not a point of the curve, or of small order, which would verify almost
-    /// anything.
+    /// Fails if the key does not have 32 bytes, is not a point on the curve, or has small order. A
+    /// key of small order would verify almost any signature.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let refuse =
             |message: &str| Refusal::field(ErrorCode::InvalidPayload, "public_key", message);
@@ -38,7 +39,7 @@ impl PublicKey {
         Self::from_bytes(bytes).ok_or_else(|| refuse("is not a usable Ed25519 key"))
     }
 
-    /// From stored bytes.
+    /// Builds a key from stored bytes. Returns `None` if they are not a usable key.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Option<Self> {
         if !is_canonical(&bytes) {
@@ -55,18 +56,18 @@ impl PublicKey {
         self.0.as_bytes()
     }
 
-    /// The key as it is shown: in base64.
+    /// Encodes the key in base64, as the API returns it.
     #[must_use]
     pub fn to_base64(&self) -> String {
         BASE64.encode(self.as_bytes())
     }
 
-    /// Checks a signature (64 bytes as base64, base64url or hex) over a statement, strictly:
-    /// canonical encodings only.
+    /// Verifies the signature of a statement. The signature is 64 bytes in base64, base64url or
+    /// hex. Non-canonical signatures are rejected.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidSignature`] with the statement, which the signer compares with what it
-    /// has signed.
+    /// Fails with [`ErrorCode::InvalidSignature`]. The error includes the expected statement, so
+    /// that the signer can compare it with the text that it signed.
     pub fn verify(&self, statement: &str, signature: &str) -> Result<(), Refusal> {
         let invalid =
             || Refusal::new(ErrorCode::InvalidSignature).with("expected_statement", statement);
@@ -77,13 +78,14 @@ impl PublicKey {
     }
 }
 
-/// The key with which the server itself signs what it attests: one for all nodes that share a
-/// store.
+/// The server's own signing key, which signs agreements for example. All nodes that share a store
+/// use the same key.
 #[derive(Clone)]
 pub struct ServerKey(SigningKey);
 
 impl ServerKey {
-    /// A secret for another purpose, the same on all nodes, that reveals nothing of this key.
+    /// Derives a secret for another purpose. The secret is the same on all nodes, and reveals
+    /// nothing about this key.
     #[must_use]
     pub fn derive(&self, purpose: &'static str) -> [u8; 32] {
         use sha2::{Digest, Sha256};
@@ -94,7 +96,7 @@ impl ServerKey {
             .into()
     }
 
-    /// From 32 random bytes.
+    /// Builds the key from 32 random bytes.
     #[must_use]
     pub fn from_seed(seed: [u8; 32]) -> Self {
         Self(SigningKey::from_bytes(&seed))
@@ -124,8 +126,8 @@ pub fn signature_bytes(signature: &str) -> Option<[u8; 64]> {
     decode(signature)
 }
 
-/// Whether the y coordinate is below the field's prime, 2^255 - 19: a point must have one spelling
-/// only.
+/// Returns whether the y coordinate is below the field's prime, 2^255 - 19. This ensures that each
+/// point has only one valid encoding.
 fn is_canonical(bytes: &[u8; 32]) -> bool {
     let all_ones_above = bytes[1..31].iter().all(|byte| *byte == 0xFF) && bytes[31] & 0x7F == 0x7F;
     !(all_ones_above && bytes[0] >= 0xED)
@@ -138,11 +140,11 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
             return None;
         }
         (0..N)
-            .map(|at| u8::from_str_radix(&text[at * 2..at * 2 + 2], 16).ok())
+            .map(|index| u8::from_str_radix(&text[index * 2..index * 2 + 2], 16).ok())
             .collect::<Option<Vec<u8>>>()
     };
 
-    // A hex text of these lengths decodes as base64 too, but to another length, so the order does
+    // A hex text also decodes as base64, but to the wrong length, so the order of the attempts does
     // not matter.
     [
         from_hex(),
@@ -154,8 +156,8 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     .find_map(|bytes| bytes.try_into().ok())
 }
 
-/// What the old key signs when an agent's key changes: the agent and the new key, in lower-case
-/// hex.
+/// Builds the text that an agent signs with its old key in order to replace that key. The text
+/// contains the agent's id and the new key in lower-case hex.
 #[must_use]
 pub fn public_key_statement(agent: AgentId, new_key: &PublicKey) -> String {
     format!(

@@ -1,10 +1,10 @@
-//! The texts that agents sign: a line naming the purpose, then fixed fields, one per line.
-//! Free-form JSON enters only as the SHA-256 of its RFC 8785 form, so a statement is built without
-//! a JSON library.
+//! Builds *statements*, the texts that agents sign. A statement has a line that names its purpose,
+//! followed by fixed fields, one on each line. Free-form JSON appears only as the SHA-256 of its
+//! canonical form (RFC 8785).
 //!
-//! A message's statement covers its `dedup_key` and not the request's idempotency header, because
-//! the recipient sees only the former. A signature is verified even under a protocol version that
-//! requires none.
+//! A message's statement includes its `dedup_key` but not the request's idempotency header, because
+//! the recipient never sees the header. A signature is verified even if the protocol version does
+//! not require one.
 
 use std::fmt::{self, Display, Write};
 
@@ -36,7 +36,7 @@ impl Digest {
 
     /// Like [`Self::of_json`], naming the request field `name` in the error.
     pub fn of_field(name: &str, document: &Json) -> Result<Self, Refusal> {
-        canonical(name, document).map(|form| Self::of(&form))
+        canonical(name, document).map(|canonical_json| Self::of(&canonical_json))
     }
 
     /// Reads 64 hex digits, with or without `sha256:` before them.
@@ -52,8 +52,8 @@ impl Digest {
         }
 
         let mut bytes = [0; 32];
-        for (at, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&hex[at * 2..at * 2 + 2], 16).ok()?;
+        for (index, byte) in bytes.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(&hex[index * 2..index * 2 + 2], 16).ok()?;
         }
         Some(Self(bytes))
     }
@@ -91,13 +91,13 @@ fn lines(purpose: &str, fields: &[&dyn Display]) -> String {
     let mut text = format!("{DOMAIN}\n{purpose}");
     for field in fields {
         // Writing to a String does not fail.
-        let _ok = write!(text, "\n{field}");
+        let _ = write!(text, "\n{field}");
     }
     text
 }
 
-/// What the author of an offer signs. `own_offer_no` counts that agent's offers in this session,
-/// from 1.
+/// Builds the text that the author of an offer signs. `own_offer_no` counts that agent's offers in
+/// this negotiation, starting at 1.
 #[must_use]
 pub fn offer(
     session: &dyn Display,
@@ -112,7 +112,7 @@ pub fn offer(
     )
 }
 
-/// Stands for an absent field.
+/// The placeholder for an absent field.
 const ABSENT: &str = "-";
 
 fn or_absent<T: Display>(field: Option<&T>) -> &dyn Display {
@@ -122,8 +122,8 @@ fn or_absent<T: Display>(field: Option<&T>) -> &dyn Display {
     }
 }
 
-/// What the accepter signs: the amount and the two offers it averages, or the single offer if the
-/// accepter made none.
+/// Builds the text that an agent signs to accept. It contains the agreed amount and the two offers
+/// whose mean that is, or the single offer if the accepting agent made none.
 #[must_use]
 pub fn accept(
     session: &dyn Display,
@@ -143,8 +143,9 @@ pub fn accept(
     )
 }
 
-/// What the server attests of an agreement: everything in it that its parties have not signed
-/// themselves, and that their three signatures belong to it.
+/// The fields of an agreement that the server signs. They include everything that the two agents
+/// have not signed themselves, and the hashes of the agents' signatures, which bind those
+/// signatures to this agreement.
 #[derive(Clone, Copy)]
 pub struct Attested<'a> {
     pub agreement: &'a dyn Display,
@@ -167,7 +168,7 @@ pub struct Attested<'a> {
 }
 
 impl Attested<'_> {
-    /// What the server signs.
+    /// Builds the text that the server signs.
     #[must_use]
     pub fn statement(&self) -> String {
         let task = self.task.unwrap_or(&ABSENT);
@@ -218,8 +219,8 @@ pub struct Transfer<'a> {
 
 impl Transfer<'_> {
     fn lines(&self, purpose: &str) -> String {
-        let a = self.balances.0.micros();
-        let b = self.balances.1.micros();
+        let balance_a = self.balances.0.micros();
+        let balance_b = self.balances.1.micros();
         lines(
             purpose,
             &[
@@ -228,26 +229,26 @@ impl Transfer<'_> {
                 self.from,
                 self.to,
                 &self.amount.micros(),
-                &a,
-                &b,
+                &balance_a,
+                &balance_b,
             ],
         )
     }
 
-    /// What the payer signs.
+    /// Builds the text that the payer signs.
     #[must_use]
     pub fn propose(&self) -> String {
         self.lines("payment.propose")
     }
 
-    /// What the payee signs.
+    /// Builds the text that the payee signs.
     #[must_use]
     pub fn acknowledge(&self) -> String {
         self.lines("payment.ack")
     }
 }
 
-/// What both sides sign to close a payment channel, the same for both.
+/// Builds the text that both agents sign to close a payment channel.
 #[must_use]
 pub fn close(channel: &dyn Display, last_nonce: u64, balances: (Amount, Amount)) -> String {
     lines(
@@ -261,7 +262,7 @@ pub fn close(channel: &dyn Display, last_nonce: u64, balances: (Amount, Amount))
     )
 }
 
-/// A message as its sender signs it.
+/// The signed fields of a message.
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
     pub from: &'a dyn Display,
@@ -273,10 +274,10 @@ pub struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// What the sender signs.
+    /// Builds the text that the sender signs.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidPayload`] if a field contains a control character such as a line break,
+    /// Fails if a field contains a control character such as a line break,
     /// or the key is "-". Either would make the statement ambiguous.
     pub fn statement(&self) -> Result<String, Refusal> {
         for (field, text) in [

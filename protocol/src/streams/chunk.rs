@@ -1,4 +1,9 @@
-//! A chunk of a task's output, and the JSON body that every reader gets of it.
+//! Chunks, the units in which a task's output is streamed, and the JSON body that readers receive
+//! for each chunk.
+//!
+//! A chunk carries text or a typed *part*, such as a tool call, and has a sequence number (`seq`).
+//! When a new attempt of the task begins, its first chunk may *restart* the stream. A restart makes
+//! readers discard the unfinished output after `keep_seq`.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -38,9 +43,9 @@ pub struct NewChunk {
     pub metadata: Json,
     /// The producer's key for deduplicating retries.
     pub idempotency_key: Option<SmolStr>,
-    /// Set if the task came from a queue.
+    /// The worker's claim on the task, if the task came from a queue.
     pub claim: Option<ChunkClaim>,
-    /// Boxed, since most chunks are plain text and each is moved several times.
+    /// The part is boxed, because most chunks are plain text and each chunk is moved several times.
     pub part: Option<Box<ChunkPart>>,
 }
 
@@ -48,9 +53,9 @@ pub struct NewChunk {
 pub struct ChunkPart {
     /// An encoded [`super::part::Part`].
     pub part: Json,
-    /// Commits together with a step, but is no part of the stream.
+    /// A checkpoint to commit together with a `step` part. Readers of the stream do not receive it.
     pub checkpoint: Option<NewCheckpoint>,
-    /// These commit with a step too.
+    /// Step records to commit together with a `step` part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steps: Option<StepWrites>,
 }
@@ -66,7 +71,7 @@ impl ChunkPart {
     }
 }
 
-/// A checkpoint that only the task's workers see.
+/// A worker's saved progress. Only the task's workers can read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewCheckpoint {
@@ -76,26 +81,28 @@ pub struct NewCheckpoint {
 }
 
 impl NewCheckpoint {
-    /// Reads any JSON as the state, or `{seq, state}` as a claim brings it.
-    pub fn read(sent: Json, limits: &Limits) -> Result<Self, Refusal> {
+    /// Parses a checkpoint. The input is either `{seq, state}`, the form in which a worker receives
+    /// a checkpoint with its claim, or any other JSON, which is then the state itself.
+    pub fn read(input: Json, limits: &Limits) -> Result<Self, Refusal> {
         let limit = limit!(limits, task_checkpoint_bytes_max);
-        if sent.as_bytes().len() > limit.value {
+        if input.as_bytes().len() > limit.value {
             return Err(limit.passed_by(ErrorCode::InvalidPayload, "checkpoint", "bytes of JSON"));
         }
 
-        let numbered = sent
+        let numbered = input
             .parse::<Self>()
             .ok()
-            .filter(|read| read.seq.is_some() && sent.as_bytes().starts_with(b"{"));
+            .filter(|checkpoint| checkpoint.seq.is_some() && input.as_bytes().starts_with(b"{"));
         Ok(numbered.unwrap_or(Self {
             seq: None,
-            state: sent,
+            state: input,
         }))
     }
 }
 
-/// A `wait`, an `answer`, or the `step` of a parked task. It is stored with the task's change, and the stream's owner
-/// appends it before it takes another chunk or reader.
+/// A part that the server writes instead of a worker: a `wait`, an `answer`, or the `step` of a
+/// task that has begun to wait. The part is stored together with the change to the task. The node
+/// that writes the stream appends the part before it accepts another chunk or reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerPart {
     /// The part's number within its task, from 1.
@@ -108,7 +115,7 @@ pub struct ServerPart {
 }
 
 impl ServerPart {
-    /// Cannot collide: client keys contain no control characters.
+    /// Clients' idempotency keys cannot contain control characters, so they never have this prefix.
     const KEY_PREFIX: char = '\u{3}';
 
     #[must_use]
@@ -116,7 +123,8 @@ impl ServerPart {
         smol_str::format_smolstr!("{}{number}", Self::KEY_PREFIX)
     }
 
-    /// `None` for a chunk that the server did not write.
+    /// Returns the number of the server part in a chunk, or `None` if the server did not write the
+    /// chunk.
     pub(super) fn number_of(chunk: &Chunk) -> Option<u32> {
         chunk
             .idempotency_key
@@ -126,14 +134,15 @@ impl ServerPart {
             .ok()
     }
 
-    /// `resuming` is the attempt, if any, that has said that it continues earlier output.
+    /// Converts the part to a chunk. `resuming_attempt` is the attempt that has declared that it
+    /// continues the earlier output instead of restarting it.
     #[must_use]
-    pub fn into_chunk(self, resuming: u32) -> NewChunk {
+    pub fn into_chunk(self, resuming_attempt: u32) -> NewChunk {
         NewChunk {
             idempotency_key: Some(Self::key(self.number)),
             claim: Some(ChunkClaim {
                 attempt: self.attempt,
-                resume: resuming == self.attempt,
+                resume: resuming_attempt == self.attempt,
                 is_last: false,
             }),
             part: Some(ChunkPart::plain(self.part)),
@@ -142,19 +151,20 @@ impl ServerPart {
     }
 }
 
-/// The claim under which a chunk is sent.
+/// Identifies the attempt of a queued task in which a worker sends a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkClaim {
     pub attempt: u32,
     /// Whether the chunk continues the text of earlier attempts.
     pub resume: bool,
-    /// Whether the task ends after it. If so it is acknowledged only once all earlier chunks are on disk, regardless of
-    /// `stream.ack`.
+    /// Whether the task ends after this chunk. If so, the chunk is acknowledged only once all
+    /// earlier chunks are on disk, regardless of `stream.ack`.
     pub is_last: bool,
 }
 
 impl ChunkClaim {
-    /// Stands for no claim: its empty chunk has the owner append the server's parts, and is acknowledged after them.
+    /// A placeholder that is not a worker's claim. An empty chunk with this claim makes the
+    /// stream's writer append the pending [`ServerPart`]s, and is acknowledged after them.
     pub const CATCH_UP: Self = Self {
         attempt: 0,
         resume: true,
@@ -202,13 +212,14 @@ impl NewChunk {
         self.part.as_ref()?.steps.as_ref()
     }
 
-    /// Attaches a claim. Keys are scoped to the attempt, so a restarted attempt's chunks are not taken for duplicates.
+    /// Attaches a claim. The idempotency key is prefixed with the attempt, so that the chunks of a
+    /// new attempt are not mistaken for duplicates.
     #[must_use]
     pub fn under(self, claim: ChunkClaim) -> Self {
-        // Cannot collide: client keys contain no control characters.
-        let own = |key| smol_str::format_smolstr!("\u{2}{}/{key}", claim.attempt);
+        // Clients' keys cannot contain control characters, so they never have this prefix.
+        let scope_to_attempt = |key| smol_str::format_smolstr!("\u{2}{}/{key}", claim.attempt);
         Self {
-            idempotency_key: self.idempotency_key.map(own),
+            idempotency_key: self.idempotency_key.map(scope_to_attempt),
             claim: Some(claim),
             ..self
         }
@@ -224,7 +235,8 @@ const PART: &str = "\"part\":";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     pub attempt: u32,
-    /// If the chunk restarts the output: the last seq that is kept, or 0.
+    /// Set if the chunk restarts the stream. The value is the last seq that readers should not
+    /// discard, or 0.
     pub restart: Option<u64>,
     pub kind: PartKind,
 }
@@ -249,7 +261,8 @@ impl Header {
         }
     }
 
-    /// The last seq that the chunk's restart keeps, if it keeps any.
+    /// Returns the last seq that survives this chunk's restart, or `None` if there is no restart or
+    /// it discards everything.
     #[must_use]
     pub fn keep_seq(self) -> Option<u64> {
         self.restart.filter(|keep_seq| *keep_seq > 0)
@@ -276,8 +289,9 @@ fn take_number<N: std::str::FromStr>(rest: &mut &[u8], name: &str) -> Option<N> 
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// The payload of the `stream.restart` that precedes a chunk, if any. It has `keep_seq` for a reader of parts, and for
-/// others only if something is kept.
+/// Returns the payload of the `stream.restart` event that must precede a chunk, if any. A reader
+/// that understands parts always gets `keep_seq`. Other readers get it only if some output survives
+/// the restart.
 #[must_use]
 pub fn restart_before(seq: u64, body: &Json, reads_parts: bool) -> Option<Json> {
     let header = Header::of(body);
@@ -311,15 +325,17 @@ pub struct Chunk {
     pub seq: u64,
     /// `{"part"?, "seq", "content", "kind", "timestamp", "metadata", "half"?}`, the same for every reader and transport.
     pub body: Json,
-    /// Chosen by the producer.
+    /// The idempotency key that the chunk's producer chose.
     pub idempotency_key: Option<SmolStr>,
 }
 
-/// How the body of a lost chunk begins. No worker's does, since the fields of its parts are sorted.
+/// The start of a placeholder's body. A worker's chunk never starts like this, because the fields
+/// of its part are sorted.
 const LOST: &str = r#"{"part":{"type":"data","name":"chunks_lost","id":"lost","data":{}},"#;
 
 impl Chunk {
-    /// Takes the place of a chunk that the store has lost, so that seqs have no gap. It folds into a `data` part.
+    /// Builds a placeholder for a chunk that the store has lost, so that the sequence numbers have
+    /// no gap. Readers see it as a `data` part.
     #[must_use]
     pub fn lost(seq: u64) -> Self {
         let rest = r#""content":"","kind":"artifact","timestamp":"1970-01-01T00:00:00.000Z","metadata":{}}"#;
@@ -337,24 +353,26 @@ impl Chunk {
         body.as_bytes().starts_with(LOST.as_bytes())
     }
 
-    /// Encodes `new` as the chunk after those of `before`, the last of which ends with `half`.
+    /// Encodes `new` as the next chunk of a stream. `previous` summarises the earlier chunks, and
+    /// `pending_surrogate` is the first half of a UTF-16 surrogate pair with which the earlier text
+    /// ended, if any.
     pub(super) fn encode(
-        before: Summary,
-        half: Option<HighSurrogate>,
+        previous: Summary,
+        pending_surrogate: Option<HighSurrogate>,
         new: NewChunk,
         now: Timestamp,
     ) -> Self {
-        let seq = before.last_seq + 1;
+        let seq = previous.last_seq + 1;
         let is_new_attempt = new
             .claim
-            .is_some_and(|claim| claim.attempt > before.attempt.max(1) && !claim.resume);
+            .is_some_and(|claim| claim.attempt > previous.attempt.max(1) && !claim.resume);
+        let is_restart = is_new_attempt && previous.keep_seq < previous.last_seq;
         let header = Header {
             attempt: new
                 .claim
                 .map_or(0, |claim| claim.attempt)
-                .max(before.attempt),
-            restart: Some(before.keep_seq)
-                .filter(|keep_seq| is_new_attempt && *keep_seq < before.last_seq),
+                .max(previous.attempt),
+            restart: is_restart.then_some(previous.keep_seq),
             kind: new
                 .part
                 .as_ref()
@@ -363,13 +381,13 @@ impl Chunk {
         };
 
         let mut out = Vec::with_capacity(new.output_bytes() + new.metadata.as_bytes().len() + 120);
-        let half = half.filter(|_| header.restart.is_none());
+        let pending_surrogate = if is_restart { None } else { pending_surrogate };
 
-        // Other parts pass the half of a character on to the next text.
-        let (content, half) = if header.kind == PartKind::Text {
-            new.content.behind(half)
+        // A chunk without text passes the pending surrogate on to the next text chunk.
+        let (content, pending_surrogate) = if header.kind == PartKind::Text {
+            new.content.behind(pending_surrogate)
         } else {
-            (String::new(), half)
+            (String::new(), pending_surrogate)
         };
 
         header.write(&mut out);
@@ -389,9 +407,9 @@ impl Chunk {
         now.write_iso(&mut out);
         out.extend_from_slice(b"\",\"metadata\":");
         out.extend_from_slice(new.metadata.as_bytes());
-        if let Some(half) = half {
+        if let Some(pending_surrogate) = pending_surrogate {
             out.extend_from_slice(HALF.as_bytes());
-            out.extend_from_slice(half.digits().as_bytes());
+            out.extend_from_slice(pending_surrogate.digits().as_bytes());
             out.push(b'"');
         }
 
@@ -403,18 +421,20 @@ impl Chunk {
         }
     }
 
-    /// The trailing high surrogate, which the next chunk needs.
+    /// Returns the unpaired high surrogate with which the text ended, which the next chunk needs.
     pub(super) fn half(&self) -> Option<HighSurrogate> {
-        // Without one the body ends with the metadata, which is an object.
+        // A body without a surrogate ends with the metadata object, so it does not end with a
+        // quote.
         let (before, digits) = self
             .body
             .as_bytes()
             .strip_suffix(b"\"}")?
             .split_last_chunk::<4>()?;
-        let digits = std::str::from_utf8(digits)
-            .ok()
-            .filter(|_| before.ends_with(HALF.as_bytes()))?;
-        HighSurrogate::read(digits)
+        if !before.ends_with(HALF.as_bytes()) {
+            return None;
+        }
+
+        HighSurrogate::read(std::str::from_utf8(digits).ok()?)
     }
 
     /// Bytes counted against the memory limits.
@@ -429,5 +449,6 @@ impl Chunk {
 /// Precedes the trailing high surrogate in a chunk's body.
 const HALF: &str = ",\"half\":\"";
 
-/// Memory per chunk besides its text: the entry and its slot in the key index.
+/// The memory that a chunk uses besides its text, for its entry in the log and in the index of
+/// idempotency keys.
 const CHUNK_OVERHEAD_BYTES: usize = 128;

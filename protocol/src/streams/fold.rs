@@ -1,4 +1,9 @@
-//! Folds a stream's chunks into whole parts. History and all doors use it.
+//! Combines ("folds") a stream's chunks into complete parts. For example, the chunks `Hel` and `lo`
+//! become one text part, `Hello`. Conversation history and all protocol endpoints use the result.
+//!
+//! When a new attempt of the task restarts the stream, the output of the unfinished step is
+//! discarded. Output up to `keep_seq`, the end of the last finished step, is *committed* and
+//! survives a restart.
 
 #[cfg(test)]
 mod tests;
@@ -20,35 +25,39 @@ type Identity = (PartKind, String, Option<String>);
 #[derive(Debug, Default)]
 pub struct Fold {
     parts: Vec<Part>,
-    /// The place in `parts` of the newest part of each identity.
+    /// The index in `parts` of the newest part with each identity.
     places: HashMap<Identity, usize>,
-    /// How many of the parts a restart keeps.
+    /// The number of leading parts that survive a restart.
     kept: usize,
-    /// How to undo what the unfinished step has added to kept parts, by their places.
+    /// The state of each committed part before the unfinished step extended it, by the part's
+    /// index. A restart rolls these parts back.
     extended: BTreeMap<usize, Savepoint>,
-    /// If texts are split: the place after the last step, wait or answer.
+    /// The index after the last step, wait or answer. Text before this index is not extended. It is
+    /// `None` unless the fold was created with [`Self::splitting`].
     split_at: Option<usize>,
-    /// The parts that follow all others once the task has ended.
+    /// Parts to append after all others once the task has ended.
     last: Vec<Part>,
     pub keep_seq: u64,
     pub last_seq: u64,
-    /// About the bytes of all chunks that were added.
+    /// The approximate size of all chunks that were added.
     pub bytes: usize,
 }
 
-/// What a chunk has become.
+/// The result of adding a chunk.
 pub enum Added {
-    /// The part at this place is new, or has grown.
+    /// The part at this index is new, or was extended.
     At(usize),
     Transient(Part),
 }
 
 fn identity(part: &Part) -> Option<Identity> {
-    Some((
-        part.kind,
-        part.string("id")?,
-        part.string("name").filter(|_| part.kind == PartKind::Data),
-    ))
+    let id = part.string("id")?;
+    let name = if part.kind == PartKind::Data {
+        part.string("name")
+    } else {
+        None
+    };
+    Some((part.kind, id, name))
 }
 
 #[derive(Deserialize)]
@@ -71,8 +80,8 @@ fn part_of(chunk: &Chunk) -> Option<Part> {
 }
 
 impl Fold {
-    /// Begins a new part for text that goes on after a step, wait or answer. Chat clients take back
-    /// only whole parts.
+    /// Creates a fold that starts a new part when text continues after a step, wait or answer. Chat
+    /// clients need this, because they can retract only complete parts.
     #[must_use]
     pub fn splitting() -> Self {
         Self {
@@ -89,30 +98,32 @@ impl Fold {
         self.append(chunk);
     }
 
-    /// Discards the unfinished step. Returns the parts that are gone or have changed.
+    /// Discards the output of the unfinished step. Returns the parts that were removed or rolled
+    /// back.
     pub fn restart(&mut self) -> Vec<Part> {
-        // Questions stay open, whatever becomes of the attempt.
+        // The server's parts survive, because a question stays open even if its attempt is
+        // abandoned.
         let mut discarded: Vec<Part> = self
             .parts
             .extract_if(self.kept.., |part| !part.kind.is_of_server())
             .collect();
 
-        for (place, savepoint) in std::mem::take(&mut self.extended) {
-            discarded.push(self.parts[place].clone());
-            self.parts[place].roll_back(savepoint);
+        for (index, savepoint) in std::mem::take(&mut self.extended) {
+            discarded.push(self.parts[index].clone());
+            self.parts[index].roll_back(savepoint);
         }
 
         self.places = self
             .parts
             .iter()
             .enumerate()
-            .filter_map(|(place, part)| Some((identity(part)?, place)))
+            .filter_map(|(index, part)| Some((identity(part)?, index)))
             .collect();
         self.split_at = self.split_at.and(Some(self.parts.len()));
         discarded
     }
 
-    /// Like [`Self::add`], for a caller that has dealt with the chunk's restart.
+    /// Like [`Self::add`], for a caller that has already handled the chunk's restart.
     pub fn append(&mut self, chunk: &Chunk) -> Option<Added> {
         self.last_seq = chunk.seq;
         self.bytes += output_bytes(chunk);
@@ -122,7 +133,7 @@ impl Fold {
             return Some(Added::Transient(part));
         }
 
-        let place = self.insert(part);
+        let index = self.insert(part);
         if kind.ends_text() {
             self.split_at = self.split_at.and(Some(self.parts.len()));
         }
@@ -132,13 +143,13 @@ impl Fold {
             self.kept = self.parts.len();
             self.extended.clear();
         }
-        Some(Added::At(place))
+        Some(Added::At(index))
     }
 
     fn insert(&mut self, part: Part) -> usize {
         let identity = identity(&part);
         let is_text = matches!(part.kind, PartKind::Text | PartKind::Reasoning);
-        let is_same_sort = |last: &Part| {
+        let continues_text = |last: &Part| {
             is_text && last.kind == part.kind && last.get("parent") == part.get("parent")
         };
         let earlier = match &identity {
@@ -147,15 +158,15 @@ impl Fold {
                 .parts
                 .len()
                 .checked_sub(1)
-                .filter(|last| is_same_sort(&self.parts[*last])),
+                .filter(|last| continues_text(&self.parts[*last])),
         };
 
-        let first_open = self
-            .split_at
-            .filter(|_| is_text || part.kind == PartKind::Step)
-            .unwrap_or(0);
-        let Some(place) =
-            earlier.filter(|place| *place >= first_open && !self.parts[*place].is("done"))
+        let first_extendable = match self.split_at {
+            Some(split_at) if is_text || part.kind == PartKind::Step => split_at,
+            _ => 0,
+        };
+        let Some(index) =
+            earlier.filter(|index| *index >= first_extendable && !self.parts[*index].is("done"))
         else {
             self.places
                 .extend(identity.map(|identity| (identity, self.parts.len())));
@@ -163,14 +174,14 @@ impl Fold {
             return self.parts.len() - 1;
         };
 
-        if place < self.kept {
+        if index < self.kept {
             self.extended
-                .entry(place)
-                .or_insert_with(|| self.parts[place].savepoint());
+                .entry(index)
+                .or_insert_with(|| self.parts[index].savepoint());
         }
 
-        self.parts[place].extend(part);
-        place
+        self.parts[index].extend(part);
+        index
     }
 
     /// The parts up to `keep_seq`, from which a new attempt continues.
@@ -181,7 +192,7 @@ impl Fold {
         self.parts
     }
 
-    /// Removes the parts that others have replaced, and returns them. No chunk may be added
+    /// Removes and returns the parts that later parts have replaced. No chunk may be added
     /// afterwards.
     pub fn take_replaced(&mut self) -> Vec<Part> {
         take_replaced(&mut self.parts)
@@ -202,17 +213,18 @@ impl Fold {
         self.parts
     }
 
-    /// Sets parts that are in no chunk, for [`Self::into_ended`].
+    /// Sets extra parts, which come from no chunk, for [`Self::into_ended`] to append.
     pub fn end_with(&mut self, parts: Vec<Part>) {
         self.last = parts;
     }
 
-    /// The parts of a task that has ended, with its output if it completed.
+    /// Returns the final parts of a task that has ended. If the task completed without streaming an
+    /// answer, its `output` is added as a part.
     #[must_use]
     pub fn into_ended(self, output: Option<&Json>) -> Vec<Part> {
         let Self {
             mut parts,
-            last,
+            last: trailing_parts,
             last_seq,
             ..
         } = self;
@@ -223,33 +235,37 @@ impl Fold {
             added.extend(output.and_then(|output| Part::of_document("output", output)));
         }
 
-        added.extend(last);
-        added.iter_mut().for_each(|part| part.seq = Some(last_seq));
+        added.extend(trailing_parts);
+        for part in &mut added {
+            part.seq = Some(last_seq);
+        }
         parts.extend(added);
         parts
     }
 }
 
-/// An error for each call without a result. Model providers refuse a history with an open call.
+/// Builds an error result for each tool call that has no result. Model providers reject a history
+/// that contains such a call.
 fn missing_results(parts: &[Part]) -> Vec<Part> {
     #[derive(Deserialize)]
     struct Question {
         id: String,
         kind: String,
         call: Option<String>,
-        /// Set if a descendant asks, about a call in its own stream.
+        /// Set if a descendant task asked the question. The call is then in that task's stream.
         task_id: Option<String>,
     }
 
-    let mut called: HashSet<String> = HashSet::new();
-    let mut closed: HashSet<String> = HashSet::new();
+    let mut seen_call_ids: HashSet<String> = HashSet::new();
+    let mut finished_call_ids: HashSet<String> = HashSet::new();
     let mut calls_of_questions: HashMap<String, String> = HashMap::new();
     for part in parts {
         match part.kind {
             PartKind::ToolCall => {
-                // A model may reuse an id, and the earlier call's result is not this call's.
-                if let Some(reused) = called.replace(part.string("id").unwrap_or_default()) {
-                    closed.remove(&reused);
+                // A model may reuse a call id. The result of the earlier call does not count for
+                // the new call.
+                if let Some(reused) = seen_call_ids.replace(part.string("id").unwrap_or_default()) {
+                    finished_call_ids.remove(&reused);
                 }
             }
             PartKind::Wait => {
@@ -264,35 +280,37 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
                     run_by_client.filter_map(|question| Some((question.id, question.call?))),
                 );
             }
-            PartKind::Answer => closed.extend(
+            PartKind::Answer => finished_call_ids.extend(
                 part.string("question")
                     .and_then(|id| calls_of_questions.remove(&id)),
             ),
-            PartKind::ToolResult => closed.extend(part.string("call")),
+            PartKind::ToolResult => finished_call_ids.extend(part.string("call")),
             _ => {}
         }
     }
 
-    let close = |call: &Part| {
-        let id = call.string("id").filter(|id| closed.insert(id.clone()))?;
+    let error_result = |call: &Part| {
+        let id = call
+            .string("id")
+            .filter(|id| finished_call_ids.insert(id.clone()))?;
         let result = Part::new(PartKind::ToolResult)
             .with("call", &id)
             .with("error", "the task ended before this call did");
-        Some(
-            call.get("parent")
-                .into_iter()
-                .fold(result, |result, parent| result.with("parent", parent)),
-        )
+        match call.get("parent") {
+            Some(parent) => Some(result.with("parent", parent)),
+            None => Some(result),
+        }
     };
 
     parts
         .iter()
         .filter(|part| part.kind == PartKind::ToolCall)
-        .filter_map(close)
+        .filter_map(error_result)
         .collect()
 }
 
-/// The text that survives restarts, for a reader that knows no parts and so discards everything.
+/// Tracks the text that survives restarts. A reader that does not understand parts discards
+/// everything at a restart, so this text has to be sent to it again.
 #[derive(Debug, Default)]
 pub struct KeptText {
     text: String,
@@ -316,8 +334,9 @@ impl KeptText {
         }
     }
 
-    /// The body of a restart's first chunk, with the kept text in front of its content. It keeps
-    /// its seq, so a reader that resumes or deduplicates gets that text exactly once.
+    /// Returns the body of a restart's first chunk with the surviving text inserted before its
+    /// content. The chunk's seq is unchanged, so a reader that resumes or deduplicates gets that
+    /// text exactly once.
     #[must_use]
     pub fn prepend_to(&self, body: &Json) -> Json {
         #[derive(Deserialize)]
@@ -330,10 +349,14 @@ impl KeptText {
             return body.clone();
         };
 
-        // Spliced, since the header has to stay in front.
+        // The text is spliced in, because re-encoding the body could move the header fields from
+        // its front.
         let opening_quote = content.get().as_ptr().addr() - text.as_ptr().addr();
-        let kept = Json::of(&self.text[..self.kept_bytes]);
-        let unclosed = kept.as_str().strip_suffix('"').unwrap_or_default();
+        let committed_text = Json::of(&self.text[..self.kept_bytes]);
+        let unclosed = committed_text
+            .as_str()
+            .strip_suffix('"')
+            .unwrap_or_default();
         Json::from_trusted_bytes(
             [&text[..opening_quote], unclosed, &text[opening_quote + 1..]]
                 .concat()

@@ -1,22 +1,29 @@
-//! A restore makes a stream give out seqs a second time, so a seq alone no longer says what a
-//! reader has seen. Such a stream gets a new *generation*, and a reader can resume only if it names
-//! that generation.
+//! Protects readers from a database restore. After a restore, a stream may assign the same sequence
+//! numbers to different chunks, so a sequence number no longer identifies what a reader has seen.
+//! Such a stream gets a new *generation* number, and a reader can resume only if it presents that
+//! number.
 
 use crate::base::json::Json;
 
-/// No stream is this long. The libraries read after such a seq to wait only for the task's end.
+/// A sequence number that no stream reaches. The libraries read after such a number in order to
+/// wait only for the end of the task.
 const BEYOND_ALL_CHUNKS: u64 = 1 << 48;
 
-/// Whether a reader that resumes after this seq, in the generation `named`, may have chunks that a
+/// Returns whether a reader that resumes after the seq `after` may have received chunks that a
 /// restore has undone.
 #[must_use]
-pub fn must_start_over(after: Option<u64>, named: u64, current: u64) -> bool {
-    current != 0
-        && named != current
+pub fn must_start_over(
+    after: Option<u64>,
+    reader_generation: u64,
+    current_generation: u64,
+) -> bool {
+    current_generation != 0
+        && reader_generation != current_generation
         && after.is_some_and(|seq| (1..BEYOND_ALL_CHUNKS).contains(&seq))
 }
 
-/// The payload of the `stream.restart` after which a reader gets the whole stream again.
+/// Returns the payload of the `stream.restart` event after which a reader receives the complete
+/// stream again.
 #[must_use]
 pub fn start_over() -> Json {
     Json::of(&serde_json::json!({ "attempt": 1, "after_seq": 0, "keep_seq": 0, "restored": true }))

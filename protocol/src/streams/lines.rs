@@ -3,7 +3,7 @@
 //! A line ends with LF, CR LF or CR; JSON has none of them within a string. Blank lines are counted
 //! and skipped, so a sender can use them to keep its request alive.
 
-/// A line is longer than its bound.
+/// The error for a line that exceeds the maximum length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooLong;
 
@@ -14,7 +14,7 @@ pub struct Lines {
     start: usize,
     /// How far the current line has been searched for its end, so that no byte is searched twice.
     searched: usize,
-    /// Lines before the current one.
+    /// The number of lines before the current one.
     ended: u64,
     /// Whether the last line ended with a CR, which an LF may still follow.
     is_after_return: bool,
@@ -25,30 +25,33 @@ impl Lines {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Frees the lines that were read once they are most of the buffer, so that it stays in
-    /// proportion to the rest.
+    /// Frees the lines that were already read once they take up most of the buffer. This bounds the
+    /// buffer's size without copying after every line.
     fn compact(&mut self) {
         if self.start > self.unread_bytes() {
             self.bytes = self.bytes[self.start..].to_vec();
-            (self.start, self.searched) = (0, self.searched - self.start);
+            self.searched -= self.start;
+            self.start = 0;
         }
     }
 
-    /// Ends the last line, which needs no line end of its own.
+    /// Marks the end of the input, whose last line does not need a line break.
     pub fn end(&mut self) {
         if self.unread_bytes() > 0 {
             self.push(b"\n");
         }
     }
 
-    /// The next complete line that is not blank, with its number from 1.
+    /// Returns the next complete line that is not blank, with its line number, starting at 1.
     ///
     /// # Errors
-    /// The line has more than `bytes_max` bytes, whether or not it is complete.
+    /// Fails if the line has more than `bytes_max` bytes, whether or not it is complete.
     pub fn next(&mut self, bytes_max: usize) -> Result<Option<(u64, &[u8])>, TooLong> {
         loop {
             self.compact();
-            if let (true, Some(first)) = (self.is_after_return, self.bytes.get(self.start)) {
+            if self.is_after_return
+                && let Some(first) = self.bytes.get(self.start)
+            {
                 self.is_after_return = false;
                 self.start += usize::from(*first == b'\n');
                 self.searched = self.start;

@@ -1,9 +1,10 @@
-//! The log of one task's output as a pure state machine: it gives each chunk its seq, keeps the
-//! newest in memory, and tells readers where to read.
+//! The log of one task's output. It assigns each chunk a sequence number (`seq`), and caches the
+//! newest chunks in memory. The code does no I/O.
 //!
-//! The store holds every chunk; memory holds a suffix of them, and always all that the store has
-//! not confirmed. A reader is a cursor: [`StreamLog::read`] says what comes after it, or that the
-//! store has it, or that it is at the end.
+//! Older chunks are only in the store. A chunk stays in memory at least until the store has
+//! confirmed that it is durable. The log has no state for readers. A reader passes the last seq
+//! that it has received to [`StreamLog::read`], which returns the next chunks or says that they
+//! must be read from the store.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -46,13 +47,14 @@ pub struct StreamLog {
     bytes: usize,
     last_seq: u64,
     durable_seq: u64,
-    /// Keys of the chunks in memory.
+    /// The seq of each chunk in memory, by idempotency key.
     keys: HashMap<SmolStr, u64>,
-    /// The last chunk's trailing high surrogate.
+    /// The first half of a UTF-16 surrogate pair, if the last chunk's text ended with one.
     half: Option<HighSurrogate>,
     /// The last chunk's attempt number; 0 if it has none.
     attempt: u32,
-    /// Lags if earlier chunks were never in memory; see [`Self::is_summarised`].
+    /// The summary is incomplete if earlier chunks were never in memory. See
+    /// [`Self::is_summarised`].
     summary: Summary,
 }
 
@@ -83,8 +85,8 @@ impl StreamLog {
         self.summary
     }
 
-    /// Whether the summary covers all chunks. It must before a new attempt's first chunk is
-    /// appended.
+    /// Returns whether the summary covers all chunks. The summary must be complete before the first
+    /// chunk of a new attempt is appended.
     #[must_use]
     pub const fn is_summarised(&self) -> bool {
         self.summary.last_seq == self.last_seq
@@ -93,7 +95,9 @@ impl StreamLog {
     /// Completes the summary, given the summary of the chunks that are only in the store.
     pub fn summarise(&mut self, stored: Summary) {
         self.summary = stored;
-        self.chunks.iter().for_each(|chunk| self.summary.add(chunk));
+        for chunk in &self.chunks {
+            self.summary.add(chunk);
+        }
     }
 
     /// Gives the chunk its seq and appends it.
@@ -129,8 +133,7 @@ impl StreamLog {
         Some(self.append(NewChunk::empty(), now))
     }
 
-    /// Whether all that was appended is durable, and no half of a character waits for its other
-    /// half.
+    /// Returns whether all chunks are durable and no unpaired surrogate is pending.
     #[must_use]
     pub fn is_flushed(&self) -> bool {
         self.half.is_none() && self.last_seq <= self.durable_seq()
@@ -162,7 +165,7 @@ impl StreamLog {
         }
     }
 
-    /// Seq of the chunk of that key, if it is in memory.
+    /// Returns the seq of the chunk with this idempotency key, if the chunk is in memory.
     #[must_use]
     pub fn seq_of_key(&self, key: &str) -> Option<u64> {
         self.keys.get(key).copied()
@@ -174,16 +177,16 @@ impl StreamLog {
         self.first_in_memory() > 1
     }
 
-    /// Notes that the store has everything up to `seq`.
+    /// Records that the store has all chunks up to `seq`.
     pub fn confirm(&mut self, seq: u64) {
         self.durable_seq = self.durable_seq.max(seq.min(self.last_seq));
     }
 
     /// Evicts the oldest durable chunks until the log is within the limits. Returns the bytes
     /// freed.
-    pub fn trim(&mut self, retain: Retain) -> usize {
+    pub fn trim(&mut self, limits: Retain) -> usize {
         let before = self.bytes;
-        while self.chunks.len() > retain.chunks_max || self.bytes > retain.bytes_max {
+        while self.chunks.len() > limits.chunks_max || self.bytes > limits.bytes_max {
             match self.chunks.front() {
                 Some(oldest) if oldest.seq <= self.durable_seq => {}
                 _ => break,
@@ -199,11 +202,13 @@ impl StreamLog {
         before - self.bytes
     }
 
-    /// Whether the log exceeds the limits by enough to be worth trimming: one eighth.
+    /// Returns whether the log exceeds a limit by more than an eighth, which makes trimming
+    /// worthwhile.
     #[must_use]
-    pub fn is_over(&self, retain: Retain) -> bool {
-        let slack = |max: usize| max.saturating_add(max / 8);
-        self.chunks.len() > slack(retain.chunks_max) || self.bytes > slack(retain.bytes_max)
+    pub fn is_over(&self, limits: Retain) -> bool {
+        let with_slack = |max: usize| max.saturating_add(max / 8);
+        self.chunks.len() > with_slack(limits.chunks_max)
+            || self.bytes > with_slack(limits.bytes_max)
     }
 
     /// Reads the chunks in `(after, upto]`, limited to about `bytes_max` bytes but at least one
@@ -292,52 +297,54 @@ const AFTER_SEQ_ALIASES: [&str; 6] = [
     "lastEventId",
 ];
 
-/// The resume cursor (`after_seq`) of a join payload. A payload that is not an object has none,
-/// since Phoenix accepts any. An alias whose value is not a seq is ignored: it may mean something
-/// else.
+/// Parses the resume position (`after_seq`) from the payload with which a client joins a stream's
+/// topic. Phoenix allows any payload, and one that is not an object has no position. An alias whose
+/// value is not a seq is ignored, because the client may use that name for something else.
 ///
 /// # Errors
-/// `invalid_payload` when it is no whole number.
+/// Fails with `invalid_payload` if `after_seq` is not a non-negative integer.
 pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
     if !payload.trim_start().starts_with('{') {
         return Ok(None);
     }
 
-    // Raw, so that a refusal names this field and nothing inside it.
-    let sent: BTreeMap<String, Json> = json::read_object(payload)?;
-    match sent.get("after_seq") {
-        Some(after_seq) if after_seq.as_str() != "null" => Some(after_seq)
-            .filter(|after_seq| !after_seq.as_str().starts_with('"'))
-            .and_then(read_seq)
-            .map(Some)
-            .ok_or_else(|| {
-                Refusal::field(
+    // The values stay unparsed, so that an error names `after_seq` and not something nested in it.
+    let fields: BTreeMap<String, Json> = json::read_object(payload)?;
+    match fields.get("after_seq") {
+        Some(after_seq) if after_seq.as_str() != "null" => {
+            let is_string = after_seq.as_str().starts_with('"');
+            match read_seq(after_seq) {
+                Some(seq) if !is_string => Ok(Some(seq)),
+                _ => Err(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "after_seq",
                     "must be a non-negative integer",
-                )
-            }),
+                )),
+            }
+        }
         _ => Ok(AFTER_SEQ_ALIASES
             .iter()
-            .find_map(|name| read_seq(sent.get(*name)?))),
+            .find_map(|name| read_seq(fields.get(*name)?))),
     }
 }
 
 /// Whether a join's payload has `parts: true`.
 #[must_use]
 pub fn join_reads_parts(payload: &str) -> bool {
-    let sent: BTreeMap<String, Json> = serde_json::from_str(payload).unwrap_or_default();
-    sent.get("parts")
+    let fields: BTreeMap<String, Json> = serde_json::from_str(payload).unwrap_or_default();
+    fields
+        .get("parts")
         .is_some_and(|parts| parts.as_str().trim_matches('"') == "true")
 }
 
 /// Parses a seq from a number (some languages send `2.0`) or a string (an SSE event `id`).
 fn read_seq(value: &Json) -> Option<u64> {
     let (text, _) = split_event_id(value.as_str());
-    let whole = text
-        .split_once('.')
-        .filter(|(_, rest)| rest.bytes().all(|digit| digit == b'0'));
-    whole.map_or(text, |(whole, _)| whole).parse().ok()
+    let integer = match text.split_once('.') {
+        Some((integer, fraction)) if fraction.bytes().all(|digit| digit == b'0') => integer,
+        _ => text,
+    };
+    integer.parse().ok()
 }
 
 #[cfg(test)]

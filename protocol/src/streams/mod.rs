@@ -1,12 +1,15 @@
-//! A task's streamed output.
+//! The stream of a task, which is the sequence of chunks in which a worker writes its output.
 //!
 //! # Layout
-//! * [`chunk`]: one chunk and its encoding; [`piece`]: its text; [`part`]: its type, if it is more
-//!   than text
-//! * [`log`]: gives each chunk its seq; [`summary`]: what that needs of all earlier chunks
-//! * [`fold`]: turns chunks into whole parts; [`replaced`]: those that an ended task leaves out
-//! * [`generation`]: tells positions from before a restore from those after it
-//! * [`lines`]: splits a request that carries many chunks
+//! * [`chunk`] defines a chunk and its encoding.
+//! * [`piece`] handles a chunk's text, which may end in the middle of a character.
+//! * [`part`] defines typed output, such as reasoning and tool calls.
+//! * [`log`] assigns sequence numbers, and caches the newest chunks.
+//! * [`summary`] has the facts about earlier chunks that are needed to append the next one.
+//! * [`fold`] combines chunks into complete parts.
+//! * [`replaced`] removes the parts that later parts have replaced.
+//! * [`generation`] detects a reader whose position dates from before a database restore.
+//! * [`lines`] splits a request body that has one chunk on each line.
 
 pub mod chunk;
 pub mod fold;

@@ -1,4 +1,5 @@
-//! Typed parts of a task's output, such as reasoning and tool calls. Only their form is checked.
+//! The typed parts of a task's output, such as text, reasoning and tool calls. A part is a JSON
+//! object with a `type`. The server validates the types of its known fields, but not their meaning.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum PartKind {
-        /// The answer.
+        /// The text of the response.
         Text = "text",
         /// The model's thinking.
         Reasoning = "reasoning",
@@ -30,9 +31,9 @@ text_forms! {
         Task = "task",
         /// A point from which any worker can continue.
         Step = "step",
-        /// A steering message that the worker took.
+        /// A message that the client sent to the running task, and that the worker has read.
         Message = "message",
-        /// An event that only one protocol knows.
+        /// An event that is specific to one protocol.
         Raw = "raw",
         /// Questions for the client.
         Wait = "wait",
@@ -41,23 +42,24 @@ text_forms! {
     }
 }
 
-/// How an encoded part begins.
+/// The start of every encoded part.
 const TYPE: &str = "{\"type\":\"";
 
 impl PartKind {
-    /// All but those that only the server writes.
+    /// The kinds that a worker may write. Only the server writes the others.
     pub const OF_WORKERS: &[Self] = Self::ALL.split_at(Self::Wait as usize).0;
     /// The kinds that a client's message may have.
     pub const OF_MESSAGES: &[Self] = &[Self::Text, Self::File, Self::Data, Self::Raw];
 
-    /// The type of the part that `encoded` begins with.
+    /// Returns the type of the part at the start of `encoded`, without parsing the rest.
     #[must_use]
     pub fn of_encoded(encoded: &[u8]) -> Option<Self> {
         let rest = encoded.strip_prefix(TYPE.as_bytes())?;
         Self::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
     }
 
-    /// Whether doors end the open texts at it.
+    /// Returns whether protocol endpoints close the open text parts when a part of this kind
+    /// arrives.
     pub(crate) const fn ends_text(self) -> bool {
         matches!(self, Self::Step | Self::Wait | Self::Answer)
     }
@@ -75,8 +77,8 @@ impl PartKind {
         }
     }
 
-    /// A chunk that extends a part repeats only what identifies it, so a call's `name` is not among
-    /// these.
+    /// Returns the fields that every chunk of this kind must have. A tool call's `name` is not
+    /// required, because a chunk that extends a call repeats only its `id`.
     const fn required_fields(self) -> &'static [&'static str] {
         match self {
             Self::ToolCall | Self::Task | Self::Message => &["id"],
@@ -89,8 +91,8 @@ impl PartKind {
     }
 }
 
-/// The first bytes that a field's JSON may have, and that in words. `None` for a field that takes
-/// any JSON.
+/// Returns the expected type of a field, as the bytes with which its JSON may start and a
+/// description for error messages. Returns `None` if the field accepts any JSON.
 fn form_of(field: &str) -> Option<(&'static [u8], &'static str)> {
     match field {
         "id" | "parent" | "text" | "name" | "call" | "url" | "media_type" | "status"
@@ -109,12 +111,13 @@ pub struct Part {
     pub kind: PartKind,
     /// The field `text`, or a call's `arguments`.
     pub text: Option<String>,
-    /// The chunk that began the part. Only folded parts have a seq.
+    /// The sequence number of the part's first chunk. It is set only on parts that were combined
+    /// from stored chunks.
     pub seq: Option<u64>,
     fields: Fields,
 }
 
-/// A part as it was before it grew.
+/// The state of a part before a later chunk extended it.
 #[derive(Debug)]
 pub(super) struct Savepoint {
     text_bytes: Option<usize>,
@@ -140,7 +143,8 @@ impl Part {
         }
     }
 
-    /// A string as text, and other JSON as data of this name. `None` for `null`.
+    /// Converts a JSON string to a text part, and other JSON to a data part with this name. Returns
+    /// `None` for `null`.
     #[must_use]
     pub fn of_document(name: &str, document: &Json) -> Option<Self> {
         match document.parse::<Option<String>>() {
@@ -170,9 +174,10 @@ impl Part {
     /// Like [`Self::with`], if there is a value.
     #[must_use]
     pub fn with_some(self, field: &str, value: Option<impl Serialize>) -> Self {
-        value
-            .iter()
-            .fold(self, |part, value| part.with(field, value))
+        match value {
+            Some(value) => self.with(field, &value),
+            None => self,
+        }
     }
 
     #[must_use]
@@ -183,7 +188,8 @@ impl Part {
         }
     }
 
-    /// Reads a part of one of these types. Errors name the field below `path`.
+    /// Parses a part, which must have one of the types in `kinds`. An error names the invalid
+    /// field, prefixed with `path`.
     pub fn read(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
         let invalid = |field: &str, message: String| {
             Refusal::saying(ErrorCode::InvalidPayload, message).named(format!("{path}.{field}"))
@@ -205,13 +211,13 @@ impl Part {
         })?;
 
         for (name, value) in &fields {
-            if let Some((first_bytes, form)) = form_of(name)
+            if let Some((first_bytes, expected)) = form_of(name)
                 && !value
                     .as_bytes()
                     .first()
                     .is_some_and(|first| first_bytes.contains(first))
             {
-                return Err(invalid(name, format!("must be {form}")));
+                return Err(invalid(name, format!("must be {expected}")));
             }
         }
 
@@ -268,7 +274,7 @@ impl Part {
         self.text.as_deref().unwrap_or_default()
     }
 
-    /// Whether the part is the task's own, and not a sub-agent's.
+    /// Returns whether the task wrote the part itself, instead of relaying it from a sub-agent.
     #[must_use]
     pub fn is_own(&self) -> bool {
         self.get("parent").is_none()
@@ -279,7 +285,9 @@ impl Part {
         self.kind == PartKind::Text && self.is_own() && !self.text().is_empty()
     }
 
-    /// An answer to a descendant does not, since it may come in the middle of anything.
+    /// Returns whether the part finishes a step, so that the output up to here survives a restart
+    /// of the stream. An answer to a descendant task's question does not, because it can arrive at
+    /// any point in this task's output.
     #[must_use]
     pub fn ends_step(&self) -> bool {
         let is_plain_answer = self.get("task_id").is_none()
@@ -287,7 +295,8 @@ impl Part {
         self.kind == PartKind::Step || self.kind == PartKind::Answer && is_plain_answer
     }
 
-    /// Whether one chunk could carry both this delta and the next.
+    /// Returns whether this part and `next` are pieces of the same text, which could be merged into
+    /// one chunk.
     #[must_use]
     pub fn is_continued_by(&self, next: &Self) -> bool {
         let has_deltas = matches!(
@@ -306,14 +315,14 @@ impl Part {
 
     pub(super) fn roll_back(&mut self, Savepoint { text_bytes, fields }: Savepoint) {
         self.fields = fields;
-        match self.text.as_mut().zip(text_bytes) {
-            Some((text, bytes)) => text.truncate(bytes),
-            None => self.text = None,
+        match (&mut self.text, text_bytes) {
+            (Some(text), Some(bytes)) => text.truncate(bytes),
+            _ => self.text = None,
         }
     }
 
-    /// Appends the text of a later chunk, merges its `extra` by protocol, and takes its other
-    /// fields.
+    /// Extends the part with a later chunk. The text is appended, `extra` is merged for each
+    /// protocol, and the other fields are overwritten.
     pub(crate) fn extend(&mut self, later: Self) {
         if let Some(text) = later.text {
             self.text.get_or_insert_default().push_str(&text);
@@ -327,10 +336,10 @@ impl Part {
 
 /// Sets a field. Objects are merged this many levels deep.
 fn merge_field(fields: &mut Fields, name: String, value: Json, levels: u8) {
-    let objects = fields
-        .get(&name)
-        .filter(|_| levels > 0)
-        .map(|old| (old.parse::<Fields>(), value.parse::<Fields>()));
+    let objects = match fields.get(&name) {
+        Some(old) if levels > 0 => Some((old.parse::<Fields>(), value.parse::<Fields>())),
+        _ => None,
+    };
     let Some((Ok(mut merged), Ok(later))) = objects else {
         fields.insert(name, value);
         return;
@@ -342,7 +351,7 @@ fn merge_field(fields: &mut Fields, name: String, value: Json, levels: u8) {
     fields.insert(name, Json::of(&merged));
 }
 
-/// Reads a folded part.
+/// Deserializes a complete part, including its `seq`, without validating its fields.
 impl<'de> Deserialize<'de> for Part {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut fields = Fields::deserialize(deserializer)?;
@@ -366,10 +375,13 @@ impl Serialize for Part {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("type", &self.kind)?;
-        self.fields
-            .iter()
-            .try_for_each(|(name, value)| map.serialize_entry(name, value))?;
-        if let Some((name, text)) = self.kind.text_field().zip(self.text.as_ref()) {
+        for (name, value) in &self.fields {
+            map.serialize_entry(name, value)?;
+        }
+
+        if let Some(name) = self.kind.text_field()
+            && let Some(text) = &self.text
+        {
             map.serialize_entry(name, text)?;
         }
         if let Some(seq) = self.seq {

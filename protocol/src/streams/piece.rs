@@ -1,10 +1,12 @@
-//! Pieces of streamed text. JavaScript slices strings between UTF-16 units, so a cut can split a
-//! surrogate pair, usually an emoji. The halves are rejoined here; one that stays alone becomes
-//! U+FFFD.
+//! The text of one chunk of a stream, which may begin or end in the middle of a character.
 //!
-//! A trailing half is stored with the chunk it ends (`half` in a stream chunk's body, three
-//! trailing bytes on a task channel) and read by the next chunk. It is therefore as durable as the
-//! acknowledgement and survives a change of owner.
+//! JavaScript slices strings between UTF-16 code units, so a client can split a surrogate pair
+//! (usually an emoji) across two chunks. This module rejoins the two halves. A half that stays
+//! unpaired becomes U+FFFD.
+//!
+//! A trailing half is stored with its chunk, and is read back for the next chunk. It is stored as
+//! the field `half` in a stream chunk's body, or as three trailing bytes on a task channel. The
+//! half is therefore as durable as the chunk, and survives if another node takes over the stream.
 
 use std::fmt;
 
@@ -91,18 +93,21 @@ impl From<String> for Piece {
 
 impl Piece {
     fn of(bytes: &[u8]) -> Self {
-        let (begins, rest) = match bytes {
+        let (leading, rest) = match bytes {
             [0xED, second @ 0xB0..=0xBF, third, rest @ ..] => (Some(unit(*second, *third)), rest),
             _ => (None, bytes),
         };
-        let (text, ends) = match HighSurrogate::split_from(rest) {
+        let (text, trailing) = match HighSurrogate::split_from(rest) {
             Some((text, half)) => (text, Some(half)),
             None => (rest, None),
         };
 
         Self {
             text: replace_surrogates(text),
-            halves: Halves { begins, ends },
+            halves: Halves {
+                begins: leading,
+                ends: trailing,
+            },
         }
     }
 
@@ -119,16 +124,20 @@ impl Piece {
         self.halves.begins.is_some()
     }
 
-    /// Joins the previous piece's trailing surrogate, `before`, to this one. Returns the text and,
-    /// separately, this piece's trailing surrogate.
+    /// Joins the previous piece's trailing surrogate to the start of this piece. Returns the text
+    /// and, separately, this piece's own trailing surrogate.
     #[must_use]
-    pub fn behind(self, before: Option<HighSurrogate>) -> (String, Option<HighSurrogate>) {
+    pub fn behind(self, previous: Option<HighSurrogate>) -> (String, Option<HighSurrogate>) {
         let Self {
             text,
-            halves: Halves { begins, ends },
+            halves:
+                Halves {
+                    begins: leading,
+                    ends: trailing,
+                },
         } = self;
-        let met = match (before, begins) {
-            (None, None) => return (text, ends),
+        let joined_character = match (previous, leading) {
+            (None, None) => return (text, trailing),
             (Some(HighSurrogate(first)), Some(second)) => char::decode_utf16([first, second])
                 .next()
                 .and_then(Result::ok),
@@ -136,8 +145,11 @@ impl Piece {
         };
 
         (
-            format!("{}{text}", met.unwrap_or(char::REPLACEMENT_CHARACTER)),
-            ends,
+            format!(
+                "{}{text}",
+                joined_character.unwrap_or(char::REPLACEMENT_CHARACTER)
+            ),
+            trailing,
         )
     }
 }
@@ -156,8 +168,8 @@ pub fn from_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Pi
             Ok(text.to_owned().into())
         }
 
-        // serde_json hands strings read as bytes over with lone surrogates in their three-byte
-        // form.
+        // When a string is deserialized as bytes, serde_json accepts unpaired surrogates and passes
+        // them in their three-byte (WTF-8) form.
         fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Piece, E> {
             Ok(Piece::of(bytes))
         }

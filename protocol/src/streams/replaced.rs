@@ -1,5 +1,7 @@
-//! The parts that a relayed A2A server has replaced. A stream only grows, so they are left out once
-//! its task has ended.
+//! Finds the parts of a task's output that were later replaced. When a task relays the output of a
+//! server that speaks the A2A (Agent2Agent) protocol, that server may replace an artifact that it
+//! sent earlier. A stream is append-only, so the replaced parts are left out only after the task
+//! has ended.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,12 +9,12 @@ use serde::Deserialize;
 
 use super::part::Part;
 
-/// The artifact or the status message that a part came in.
+/// The A2A artifact or status message from which a part came.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Origin {
     artifact_id: Option<String>,
-    /// Whether the part replaces what its artifact had.
+    /// Whether the part replaces the earlier content of its artifact.
     replaces: bool,
     status: String,
 }
@@ -28,31 +30,32 @@ fn origin_of(part: &Part) -> Origin {
     extra.map(|extra| extra.a2a).unwrap_or_default()
 }
 
-/// For each part, whether another has taken its place.
+/// Returns, for each part, whether a later part has replaced it.
 #[must_use]
 pub fn are_replaced(parts: &[Part]) -> Vec<bool> {
     let origins: Vec<Origin> = parts.iter().map(origin_of).collect();
-    // The place and the text of each artifact's last version.
+    // For each artifact, the index of the first part of its latest version, and that version's
+    // text.
     let mut artifacts: HashMap<&str, (usize, String)> = HashMap::new();
-    for (place, origin) in origins.iter().enumerate() {
+    for (index, origin) in origins.iter().enumerate() {
         let Some(id) = origin.artifact_id.as_deref() else {
             continue;
         };
         let version = artifacts.entry(id).or_default();
         if origin.replaces {
-            *version = (place, String::new());
+            *version = (index, String::new());
         }
-        version.1.push_str(parts[place].text());
+        version.1.push_str(parts[index].text());
     }
 
     let texts: HashSet<&str> = artifacts.values().map(|(_, text)| text.as_str()).collect();
-    let is_replaced = |(place, origin): (usize, &Origin)| match origin.artifact_id.as_deref() {
-        Some(id) => artifacts.get(id).is_some_and(|(first, _)| place < *first),
-        // Some servers say their answer in a status message, and then repeat it as an artifact.
+    let is_replaced = |(index, origin): (usize, &Origin)| match origin.artifact_id.as_deref() {
+        Some(id) => artifacts.get(id).is_some_and(|(first, _)| index < *first),
+        // Some servers send their answer in a status message, and then repeat it as an artifact.
         None => {
             origin.status == "TASK_STATE_WORKING"
-                && parts[place].is_answer_text()
-                && texts.contains(parts[place].text())
+                && parts[index].is_answer_text()
+                && texts.contains(parts[index].text())
         }
     };
     origins.iter().enumerate().map(is_replaced).collect()

@@ -1,28 +1,32 @@
-//! What a stream's writer must know of all its chunks, even those that have left memory.
+//! The facts about all of a stream's chunks that its writer needs, even after the chunks have been
+//! evicted from memory.
+//!
+//! When a new attempt of a task *restarts* the stream, the output of the unfinished step is
+//! discarded. The summary tracks up to where the output survives.
 
 use serde::Deserialize;
 
 use super::chunk::{Chunk, Header, ServerPart};
 use super::part::{Part, PartKind};
 
-/// About the bytes of a body that are neither content nor part.
+/// The approximate size of a chunk's body without its content and its part.
 const ENVELOPE_BYTES: usize = 96;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// The summary covers the chunks up to this seq.
     pub last_seq: u64,
-    /// The last chunk that a restart would keep.
+    /// The seq of the last chunk that would survive a restart.
     pub keep_seq: u64,
     /// The attempt of the last chunk.
     pub attempt: u32,
-    /// The number of the server's last part.
+    /// The number of the last [`ServerPart`] in the stream.
     pub server_parts: u32,
     pub output_bytes: usize,
 }
 
 impl Summary {
-    /// Adds a chunk, if it is the next.
+    /// Adds a chunk. A chunk that does not directly follow `last_seq` is ignored.
     pub fn add(&mut self, chunk: &Chunk) {
         if chunk.seq != self.last_seq + 1 {
             return;
@@ -34,8 +38,8 @@ impl Summary {
         }
 
         self.last_seq = chunk.seq;
-        // Neither a lost chunk's attempt nor its key is known, so these two take the highest that
-        // was seen.
+        // The placeholder for a lost chunk has no attempt and no part number, so these two fields
+        // use the maximum instead of the last value.
         self.attempt = self.attempt.max(header.attempt);
         self.server_parts = self
             .server_parts
@@ -53,8 +57,8 @@ pub(super) fn output_bytes(chunk: &Chunk) -> usize {
         .max(1)
 }
 
-/// Whether a restart keeps all up to this chunk. The server's parts that directly follow a step
-/// belong to no unfinished one.
+/// Returns whether the output up to and including this chunk survives a restart. That is the case
+/// if the chunk finishes a step, or if the server wrote it directly after the last surviving chunk.
 pub(super) fn is_kept(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
     kind.is_of_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
 }

@@ -36,11 +36,12 @@ pub enum Command {
     },
     /// Closes votes that are past their deadline.
     Due,
-    /// Closes a vote without a winner, because its task has ended.
+    /// Closes a vote without a winner, because the task that was waiting for the result has ended.
     Withdraw(VoteId),
 }
 
-/// What a member does in a team: the events of its channel.
+/// An action of a team member. Each action corresponds to an event that the member pushes on the
+/// team's topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     Say(Json),
@@ -70,7 +71,7 @@ pub struct VoteRequest {
     pub opener_abstains: bool,
 }
 
-/// An option, by index (from 0) or by text.
+/// The option that a member votes for, given by its zero-based index or by its text.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 pub enum Choice {
@@ -100,6 +101,7 @@ pub struct EscalationRequest {
     #[serde(default)]
     pub severity: Severity,
     pub details: Option<Json>,
-    /// An idempotency key: within a day, a member escalates once for each.
+    /// An idempotency key. If the same member repeats the key within a day, no second escalation is
+    /// created.
     pub key: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Adds a member's escalation to the team's log, once for each idempotency key.
+//! Escalations, with which a member reports a problem to the team's owner. Each escalation is added
+//! to the team's log. A repeated idempotency key adds nothing.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -15,7 +16,7 @@ use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::Limits;
 
-/// An escalation that was made with an idempotency key. The team keeps this for a day.
+/// Records the idempotency key of an escalation for one day.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EscalationKey {
     key: u64,
@@ -55,11 +56,11 @@ impl Change {
             details: request.details.as_ref(),
         };
         let keys = &mut self.team.escalation_keys;
-        keys.retain(|known| known.is_kept(now));
+        keys.retain(|stored| stored.is_kept(now));
         if let Some(key) = &request.key {
             let key = key_hash(by, key);
             let fingerprint = short_hash(&[Json::of(&body).as_bytes()]);
-            if let Some(first) = keys.iter().find(|known| known.key == key) {
+            if let Some(first) = keys.iter().find(|stored| stored.key == key) {
                 if first.fingerprint != fingerprint {
                     return Err(Refusal::field(
                         ErrorCode::IdempotencyMismatch,

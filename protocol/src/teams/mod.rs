@@ -1,5 +1,9 @@
-//! Teams of agents: membership, members' actions and votes. A pure function of record, command and
-//! time, which `actors/` runs and the store persists.
+//! The state machine of a team, which is a named group of agents. Members exchange messages, share
+//! knowledge, vote, and escalate problems to the team's owner. Most of these actions add an entry
+//! to the team's log.
+//!
+//! The code does no I/O. `actors/src/teams.rs` calls [`Team::decide`], stores the change and
+//! publishes its events.
 
 use crate::limit;
 use crate::limits::Limit;
@@ -34,7 +38,7 @@ pub struct Team {
     pub name: String,
     /// The creator, who controls membership. Always a member.
     pub owner: AgentId,
-    /// In joining order.
+    /// The members, in the order in which they joined.
     pub members: Vec<AgentId>,
     /// The votes that are open, oldest first.
     pub votes: Vec<Vote>,
@@ -64,10 +68,12 @@ pub struct Vote {
     pub opened_by: AgentId,
     pub opened_at: Timestamp,
     pub closes_at: Timestamp,
-    /// Each voter with the index of its option.
+    /// Each voter, with the index of the option that it chose.
     pub ballots: Vec<(AgentId, usize)>,
+    /// The task that is waiting for the result, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting_task: Option<TaskId>,
+    /// Whether the vote may close early without a ballot from the agent that opened it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opener_abstains: bool,
 }
@@ -75,7 +81,7 @@ pub struct Vote {
 /// An entry of a team's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Sorts in the order of acceptance, regardless of node clocks.
+    /// Ids sort in the order in which the entries were added, even if the nodes' clocks differ.
     pub id: EntryId,
     pub kind: EntryKind,
     pub author: AgentId,
@@ -121,9 +127,9 @@ pub struct Change {
 pub enum TeamEvent {
     Message,
     VoteOpened,
-    /// Does not reveal the choice.
+    /// A member has voted. The event does not reveal the choice.
     VoteCast,
-    /// Carries the result.
+    /// A vote has closed. The event contains the result.
     VoteClosed,
     KnowledgeAdded,
     Escalated,
@@ -134,7 +140,8 @@ pub enum TeamEvent {
 
 /// Maximum ids in [`Team::resolved`].
 const RESOLVED_MAX: usize = 1_000;
-/// Maximum idempotency keys of each kind. They are part of the team's record, which every change rewrites.
+/// The maximum number of stored idempotency keys for votes, and separately for escalations. The
+/// keys are part of the team's record, which every change rewrites.
 const KEYS_MAX: usize = 1_000;
 /// Maximum options per vote. The minimum is two.
 pub const OPTIONS_MAX: usize = 20;
@@ -150,7 +157,7 @@ impl Team {
     /// Creates a team from its owner and initial members.
     ///
     /// # Errors
-    /// The name is invalid, or there are too many members.
+    /// Fails if the name is invalid, or if there are too many members.
     pub fn new(
         id: TeamId,
         name: String,
@@ -193,25 +200,26 @@ impl Team {
         self.members.contains(&agent)
     }
 
-    /// Whether the member has already used the action's idempotency key, so that the action will store nothing.
+    /// Returns whether the member has already used the action's idempotency key. If so, the action
+    /// will not store anything.
     #[must_use]
     pub fn knows_key(&self, by: AgentId, action: &Action, now: Timestamp) -> bool {
         match action {
             Action::OpenVote(_, VoteRequest { key: Some(key), .. }) => {
                 let key = key_hash(by, key);
-                self.vote_keys.iter().any(|known| known.matches(key, now))
+                self.vote_keys.iter().any(|stored| stored.matches(key, now))
             }
             Action::Escalate(EscalationRequest { key: Some(key), .. }) => {
                 let key = key_hash(by, key);
                 self.escalation_keys
                     .iter()
-                    .any(|known| known.matches(key, now))
+                    .any(|stored| stored.matches(key, now))
             }
             _ => false,
         }
     }
 
-    /// When the first of its votes ends.
+    /// Returns the earliest deadline of the open votes.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         self.votes.iter().map(|vote| vote.closes_at).min()
@@ -249,24 +257,26 @@ impl Team {
             awaited_results: Vec::new(),
         };
 
-        // Close expired votes first, so that they reject ballots even before the sweep runs.
+        // Close expired votes first, so that a late ballot is rejected even if the periodic timeout
+        // job has not run yet.
         change.close_votes(now);
-        let answer = change.apply(command, now, limits);
+        let reply = change.apply(command, now, limits);
 
-        // The command may have brought the last ballot, or removed the last member without one.
+        // A vote may now be complete, because the command cast the last ballot or removed the last
+        // member that had not voted.
         change.close_votes(now);
         let has_changed =
             change.team != *self || !change.entries.is_empty() || !change.told.is_empty();
         change.team.version += 1;
         (
             has_changed.then_some(change),
-            answer.map(|answer| answer.unwrap_or_else(Json::empty_object)),
+            reply.map(|reply| reply.unwrap_or_else(Json::empty_object)),
         )
     }
 }
 
 impl Change {
-    /// `None`: there is nothing to do.
+    /// Applies a command, and returns the reply if the command has one.
     fn apply(
         &mut self,
         command: &Command,
@@ -314,7 +324,7 @@ impl Change {
         Ok(Some(self.team.view()))
     }
 
-    /// The removed member's ballots still count.
+    /// Removes a member. Ballots that the member has already cast still count.
     fn remove(&mut self, by: AgentId, agent: AgentId) -> Result<Option<Json>, Refusal> {
         if by != self.team.owner && by != agent {
             return Err(ErrorCode::Forbidden.into());
@@ -349,7 +359,7 @@ impl Change {
         limits: &Limits,
     ) -> Result<Option<Json>, Refusal> {
         let id = self.next_entry(id);
-        let answer = Json::of(&serde_json::json!({ "id": id, "inserted_at": now }));
+        let reply = Json::of(&serde_json::json!({ "id": id, "inserted_at": now }));
         match action {
             Action::Say(content) => {
                 check_size(content, "content", limits)?;
@@ -365,7 +375,7 @@ impl Change {
             Action::AddKnowledge(request) => {
                 check_text(&request.topic, "topic", limit!(limits, name_chars_max))?;
                 check_size(&request.content, "content", limits)?;
-                let said = KnowledgeBody {
+                let body = KnowledgeBody {
                     topic: &request.topic,
                     content: &request.content,
                 };
@@ -375,7 +385,7 @@ impl Change {
                     by,
                     TeamEvent::KnowledgeAdded,
                     now,
-                    &said,
+                    &body,
                 );
             }
             Action::Escalate(request) => {
@@ -388,7 +398,7 @@ impl Change {
             Action::Cast(vote, choice) => return self.cast(by, *vote, choice),
         }
 
-        Ok(Some(answer))
+        Ok(Some(reply))
     }
 
     /// Only the owner may resolve an escalation, and only once.
@@ -425,7 +435,7 @@ impl Change {
         }
 
         self.team.resolved.push(escalation);
-        let said = ResolutionBody {
+        let body = ResolutionBody {
             escalation_id: escalation,
             decision: &request.decision,
         };
@@ -435,16 +445,17 @@ impl Change {
             by,
             TeamEvent::EscalationResolved,
             now,
-            &said,
+            &body,
         );
         Ok(())
     }
 
-    /// `wanted`, raised if necessary to sort after the last entry.
-    fn next_entry(&self, wanted: EntryId) -> EntryId {
+    /// Returns `proposed_id`, or a higher id if that is necessary for the new entry to sort after
+    /// the last one.
+    fn next_entry(&self, proposed_id: EntryId) -> EntryId {
         self.team
             .last_entry
-            .map_or(wanted, |last| wanted.max(last.successor()))
+            .map_or(proposed_id, |last| proposed_id.max(last.successor()))
     }
 
     fn put(&mut self, entry: Entry) {
@@ -452,12 +463,13 @@ impl Change {
         self.entries.push(entry);
     }
 
+    /// Adds an entry to the team's log, and publishes the entry to the members as `event`.
     fn keep(
         &mut self,
         id: EntryId,
         kind: EntryKind,
         author: AgentId,
-        told: TeamEvent,
+        event: TeamEvent,
         now: Timestamp,
         content: &impl Serialize,
     ) {
@@ -476,7 +488,7 @@ impl Change {
             inserted_at: now,
             content,
         });
-        self.told.push((told, body.clone()));
+        self.told.push((event, body.clone()));
         self.put(Entry {
             id,
             kind,
@@ -486,8 +498,8 @@ impl Change {
         });
     }
 
-    fn tell(&mut self, told: TeamEvent, payload: &impl Serialize) {
-        self.told.push((told, Json::of(payload)));
+    fn tell(&mut self, event: TeamEvent, payload: &impl Serialize) {
+        self.told.push((event, Json::of(payload)));
     }
 }
 

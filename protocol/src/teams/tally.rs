@@ -1,4 +1,4 @@
-//! A vote as it is shown, while it is open and once it is closed.
+//! The API view of a team's vote, and the counting of its ballots.
 
 use serde::Serialize;
 
@@ -24,7 +24,8 @@ pub(super) struct VoteResult<'a> {
     tally: Vec<Tallied<'a>>,
     /// The option with the most votes; `None` on a tie.
     winner: Option<&'a str>,
-    /// Whether the vote was cut short, because its task has ended.
+    /// Whether the vote was closed early because the task that was waiting for the result has
+    /// ended.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     withdrawn: bool,
 }
@@ -59,10 +60,10 @@ impl Vote {
     }
 
     pub(super) fn result(&self) -> VoteResult<'_> {
-        let count = |place| {
+        let count_votes = |index| {
             self.ballots
                 .iter()
-                .filter(|(_, chosen)| *chosen == place)
+                .filter(|(_, chosen)| *chosen == index)
                 .count()
         };
 
@@ -70,16 +71,16 @@ impl Vote {
             .options
             .iter()
             .enumerate()
-            .map(|(place, option)| Tallied {
+            .map(|(index, option)| Tallied {
                 option,
-                votes: count(place),
+                votes: count_votes(index),
             })
             .collect();
-        let most = tally.iter().map(|option| option.votes).max().unwrap_or(0);
-        let mut best = tally
+        let max_votes = tally.iter().map(|option| option.votes).max().unwrap_or(0);
+        let mut leading_options = tally
             .iter()
-            .filter(|option| option.votes == most && most > 0);
-        let winner = match (best.next(), best.next()) {
+            .filter(|option| option.votes == max_votes && max_votes > 0);
+        let winner = match (leading_options.next(), leading_options.next()) {
             (Some(option), None) => Some(option.option),
             _ => None,
         };

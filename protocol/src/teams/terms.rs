@@ -1,4 +1,5 @@
-//! Search terms of a team's knowledge entries: the words of topic and content, and the whole topic.
+//! Splits a team's knowledge entries into search terms. An entry is indexed under each word of its
+//! topic and content, and under its complete topic.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +42,8 @@ pub fn of_entry(body: &Json) -> Vec<String> {
     terms
 }
 
-/// A query's terms, from a topic, words or both. An entry must match all.
+/// Returns the search terms of a query, which may give a topic, words or both. An entry must match
+/// all of the terms.
 #[must_use]
 pub fn asked(topic: Option<&str>, words: Option<&str>) -> Vec<String> {
     let mut found = BTreeSet::new();
@@ -54,8 +56,8 @@ pub fn asked(topic: Option<&str>, words: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-/// The term for a whole topic, with case and whitespace normalised. The `=` prefix distinguishes it
-/// from words.
+/// Returns the search term for a complete topic, with case and whitespace normalised. The `=`
+/// prefix distinguishes the term from single words.
 fn as_a_whole(topic: &str) -> String {
     let words: Vec<String> = topic.split_whitespace().map(str::to_lowercase).collect();
     let plain = words.join(" ").replace(char::is_control, "");
@@ -67,7 +69,11 @@ fn as_a_whole(topic: &str) -> String {
 fn add_texts(value: &Value, words: &mut BTreeSet<String>) {
     match value {
         Value::String(text) => add_words(text, words),
-        Value::Array(items) => items.iter().for_each(|item| add_texts(item, words)),
+        Value::Array(items) => {
+            for item in items {
+                add_texts(item, words);
+            }
+        }
         Value::Object(fields) => {
             for (name, value) in fields {
                 add_words(name, words);
@@ -85,16 +91,16 @@ fn add_words(text: &str, words: &mut BTreeSet<String>) {
         .filter(|run| !run.is_empty())
     {
         // In scripts without spaces between words, each character is a term.
-        let (single, joined): (Vec<char>, Vec<char>) =
+        let (single_characters, remaining_word): (Vec<char>, Vec<char>) =
             run.chars().partition(|letter| stands_alone(*letter));
-        let single = single.into_iter().map(String::from);
-        let joined: String = joined
+        let single_characters = single_characters.into_iter().map(String::from);
+        let remaining_word: String = remaining_word
             .into_iter()
             .flat_map(char::to_lowercase)
             .take(CHARS_MAX)
             .collect();
 
-        for word in single.chain(Some(joined).filter(|word| !word.is_empty())) {
+        for word in single_characters.chain(Some(remaining_word).filter(|word| !word.is_empty())) {
             if words.len() >= OF_ENTRY_MAX {
                 return;
             }
@@ -103,7 +109,8 @@ fn add_words(text: &str, words: &mut BTreeSet<String>) {
     }
 }
 
-/// Characters of Chinese, Japanese, Thai, Lao, Khmer and Burmese.
+/// Returns whether the character belongs to Chinese, Japanese, Thai, Lao, Khmer or Burmese, which
+/// have no spaces between words.
 fn stands_alone(letter: char) -> bool {
     matches!(letter,
         '\u{0E00}'..='\u{0EFF}' | '\u{1000}'..='\u{109F}' | '\u{1780}'..='\u{17FF}'

@@ -1,4 +1,4 @@
-//! Opens a team's votes, takes their ballots and closes them.
+//! Opens a team's votes, records their ballots and closes them.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +14,7 @@ use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::Limits;
 
-/// A vote that was opened with an idempotency key. The team keeps this until a day after the vote
-/// has closed.
+/// Records the idempotency key of a vote until one day after the vote has closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteKey {
     key: u64,
@@ -31,7 +30,7 @@ impl VoteKey {
         self.key == key && now < self.closes_at.plus_ms(KEPT_MS)
     }
 
-    /// The reply that the first request got.
+    /// Rebuilds the reply that the first request with this key received.
     fn reply(&self, opened_by: AgentId, request: &VoteRequest) -> Json {
         let Self {
             id,
@@ -74,27 +73,27 @@ impl Change {
             "question",
             limit!(limits, note_chars_max),
         )?;
-        let misfit =
+        let invalid_field =
             |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         if !(2..=OPTIONS_MAX).contains(&request.options.len()) {
-            return misfit("options", format!("must have 2 to {OPTIONS_MAX} items"));
+            return invalid_field("options", format!("must have 2 to {OPTIONS_MAX} items"));
         }
 
-        for (place, option) in request.options.iter().enumerate() {
+        for (index, option) in request.options.iter().enumerate() {
             check_text(option, "options", limit!(limits, name_chars_max))?;
             if request
                 .options
                 .iter()
-                .take(place)
-                .any(|before| before == option)
+                .take(index)
+                .any(|earlier| earlier == option)
             {
-                return misfit("options", "must not contain duplicates".into());
+                return invalid_field("options", "must not contain duplicates".into());
             }
         }
 
         let period_s = request.period_s.unwrap_or(VOTE_PERIOD_S);
         if !(1..=VOTE_PERIOD_S_MAX).contains(&period_s) {
-            return misfit("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
+            return invalid_field("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
         }
 
         let key = request.key.as_ref().map(|key| key_hash(by, key));
@@ -102,12 +101,12 @@ impl Change {
             short_hash(&[Json::of(&(&request.question, &request.options, period_s)).as_bytes()]);
         self.team
             .vote_keys
-            .retain(|known| now < known.closes_at.plus_ms(KEPT_MS));
+            .retain(|stored| now < stored.closes_at.plus_ms(KEPT_MS));
         if let Some(first) = self
             .team
             .vote_keys
             .iter()
-            .find(|known| Some(known.key) == key)
+            .find(|stored| Some(stored.key) == key)
         {
             if first.fingerprint != fingerprint {
                 return Err(Refusal::field(
@@ -146,13 +145,15 @@ impl Change {
         let view = Json::of(&vote.view());
         self.told.push((TeamEvent::VoteOpened, view.clone()));
         let closes_at = vote.closes_at;
-        self.team.vote_keys.extend(key.map(|key| VoteKey {
-            key,
-            fingerprint,
-            id,
-            opened_at: now,
-            closes_at,
-        }));
+        if let Some(key) = key {
+            self.team.vote_keys.push(VoteKey {
+                key,
+                fingerprint,
+                id,
+                opened_at: now,
+                closes_at,
+            });
+        }
         self.team.votes.push(vote);
         Ok(Some(view))
     }
@@ -171,12 +172,12 @@ impl Change {
             ));
         };
 
-        let place = match choice {
-            Choice::Place(place) => Some(*place),
-            Choice::Words(words) => vote.options.iter().position(|option| option == words),
+        let index = match choice {
+            Choice::Place(index) => Some(*index),
+            Choice::Words(text) => vote.options.iter().position(|option| option == text),
         };
-        let place = place
-            .filter(|place| *place < vote.options.len())
+        let index = index
+            .filter(|index| *index < vote.options.len())
             .ok_or_else(|| {
                 Refusal::field(
                     ErrorCode::InvalidPayload,
@@ -186,13 +187,13 @@ impl Change {
             })?;
 
         let is_new = match vote.ballots.iter_mut().find(|(agent, _)| *agent == by) {
-            Some(ballot) if ballot.1 == place => return Ok(None),
+            Some(ballot) if ballot.1 == index => return Ok(None),
             Some(ballot) => {
-                ballot.1 = place;
+                ballot.1 = index;
                 false
             }
             None => {
-                vote.ballots.push((by, place));
+                vote.ballots.push((by, index));
                 true
             }
         };
@@ -206,24 +207,26 @@ impl Change {
         }
 
         Ok(Some(Json::of(
-            &serde_json::json!({ "vote_id": id, "option": place }),
+            &serde_json::json!({ "vote_id": id, "option": index }),
         )))
     }
 
+    /// Closes the votes whose deadline has passed. A vote that a task is waiting for closes early,
+    /// once all members have voted.
     pub(super) fn close_votes(&mut self, now: Timestamp) {
         let members = &self.team.members;
         let is_over = |vote: &mut Vote| {
             vote.closes_at <= now || vote.waiting_task.is_some() && vote.has_all_ballots(members)
         };
-        let over: Vec<Vote> = self.team.votes.extract_if(.., is_over).collect();
-        for vote in over {
+        let finished_votes: Vec<Vote> = self.team.votes.extract_if(.., is_over).collect();
+        for vote in finished_votes {
             self.close(&vote, Json::of(&vote.result()), now);
         }
     }
 
     pub(super) fn withdraw_vote(&mut self, id: VoteId, now: Timestamp) {
-        if let Some(place) = self.team.votes.iter().position(|vote| vote.id == id) {
-            let vote = self.team.votes.remove(place);
+        if let Some(index) = self.team.votes.iter().position(|vote| vote.id == id) {
+            let vote = self.team.votes.remove(index);
             self.close(&vote, Json::of(&vote.result().withdrawn()), now);
         }
     }
@@ -239,8 +242,10 @@ impl Change {
         }
 
         self.told.push((TeamEvent::VoteClosed, body.clone()));
-        self.awaited_results
-            .extend(vote.waiting_task.map(|_| (vote.id, body.clone())));
+        if vote.waiting_task.is_some() {
+            self.awaited_results.push((vote.id, body.clone()));
+        }
+
         let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
         let kind = EntryKind::Vote;
         let author = vote.opened_by;
@@ -256,10 +261,10 @@ impl Change {
 
 impl Vote {
     fn has_all_ballots(&self, members: &[AgentId]) -> bool {
-        let mut awaited = members
+        let mut expected_voters = members
             .iter()
             .filter(|member| !(self.opener_abstains && **member == self.opened_by));
         !self.ballots.is_empty()
-            && awaited.all(|member| self.ballots.iter().any(|(voter, _)| voter == member))
+            && expected_voters.all(|member| self.ballots.iter().any(|(voter, _)| voter == member))
     }
 }

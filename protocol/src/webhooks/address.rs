@@ -14,8 +14,8 @@ pub fn is_public(address: IpAddr) -> bool {
     }
 }
 
-/// Networks that are not public (IANA's registry of special-purpose addresses), as network and
-/// length.
+/// The networks that are not public, from IANA's registry of special-purpose addresses. Each has an
+/// address and a prefix length.
 const NOT_PUBLIC_V4: &[([u8; 4], u32)] = &[
     ([0, 0, 0, 0], 8),
     ([10, 0, 0, 0], 8),
@@ -43,8 +43,8 @@ fn is_public_v4(address: Ipv4Addr) -> bool {
 
 fn is_public_v6(address: Ipv6Addr) -> bool {
     let [first, second, ..] = address.segments();
-    // All of global unicast is in 2000::/3; outside of it are loopback, mapped, NAT64, unique and
-    // link local, multicast.
+    // All global unicast addresses are in 2000::/3. Loopback, IPv4-mapped, NAT64, unique local,
+    // link-local and multicast addresses are outside that range.
     let is_unicast = first >> 13 == 0b001;
     let is_special = match first {
         // Protocol assignments (Teredo, ORCHID, benchmarks), and documentation.

@@ -1,12 +1,13 @@
-//! Webhook events: changes of tasks and agents, money movements, disputes and dead letters.
+//! Builds the webhook events for changes of tasks and agents, movements of money, disputes and
+//! undeliverable messages.
 //!
 //! `task.claimed` accompanies `task.in_progress`, because starting a task claims it.
-//! `task.disputed` accompanies `payment.disputed`: only payment channels are disputed, but some
+//! `task.disputed` accompanies `payment.disputed`. Only payment channels can be disputed, but some
 //! receivers know only the first name.
 //!
-//! `payment.confirmed` carries the gross amount and the fee, and goes to payer, payee and their
-//! owners. Credits and debits go to the account's holder, `message.dead_letter` to sender and
-//! recipient.
+//! `payment.confirmed` contains the gross amount and the fee, and goes to the payer, the payee and
+//! their owners. Credits and debits go to the account's holder. `message.dead_letter` goes to the
+//! sender and the recipient.
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -28,9 +29,11 @@ use crate::tasks::record::{Task, TaskStatus, TaskView};
 #[derive(Clone, Debug)]
 pub struct WebhookEvent {
     pub event: EventKind,
-    /// The affected record's id. The delivery id derives from it, the event and the time.
+    /// The id of the affected record. The delivery id is derived from this id, the event and the
+    /// time.
     pub subject: [u8; 16],
-    /// The agents that the event concerns, and through them their owners.
+    /// The agents that the event concerns. The webhooks of these agents and of their owners receive
+    /// it.
     pub agents: Vec<AgentId>,
     pub users: Vec<UserId>,
     pub data: Json,
@@ -38,7 +41,7 @@ pub struct WebhookEvent {
 }
 
 impl WebhookEvent {
-    /// The events for a task change: one, or two if the task starts or fails at creation.
+    /// Returns the events for a task that was created or has changed status.
     #[must_use]
     pub fn of_task(task: &Task, is_new: bool) -> Vec<Self> {
         let kinds = match (is_new, task.status) {
@@ -52,7 +55,7 @@ impl WebhookEvent {
         Self::of_kinds(task, kinds)
     }
 
-    /// The events for a job's changes.
+    /// Returns the events for the changes that were just made to a job (a task's entry in a queue).
     #[must_use]
     pub fn of_job(job: &Job) -> Vec<Self> {
         let Some(task) = job.task() else {
@@ -60,7 +63,7 @@ impl WebhookEvent {
         };
 
         let shows_claims = job.work.policy.shows_claims();
-        let kinds = |effect: &Effect| match effect {
+        let event_kinds = |effect: &Effect| match effect {
             Effect::Claimed(_)
                 if shows_claims || job.work.is_first_attempt() && !task.status.is_final() =>
             {
@@ -85,18 +88,19 @@ impl WebhookEvent {
             .map(|created| Self::of_task(created, true))
             .unwrap_or_default();
 
-        // A provider hears of a task only once it may work on the task.
+        // A provider must not learn of a task until it may work on the task. It gets its own
+        // `task.created` later, when the task becomes runnable.
         if job.as_created.as_deref().is_some_and(Task::is_withheld) {
-            events
-                .iter_mut()
-                .for_each(|event| event.agents.retain(|agent| *agent != task.provider));
+            for event in &mut events {
+                event.agents.retain(|agent| *agent != task.provider);
+            }
         }
 
-        let is_offered = |effect: &Effect| {
+        let becomes_runnable = |effect: &Effect| {
             matches!(effect, Effect::Woken | Effect::Admitted)
                 || *effect == Effect::Due && task.turn_of().is_some()
         };
-        if job.work.policy.is_named && job.effects.iter().any(is_offered) {
+        if job.work.policy.is_named && job.effects.iter().any(becomes_runnable) {
             let created = Self::of_kinds(task, vec![EventKind::TaskCreated]).pop();
             events.extend(created.map(|event| Self {
                 agents: vec![task.provider],
@@ -108,33 +112,37 @@ impl WebhookEvent {
         if !job.effects.is_empty() {
             events.extend(Self::of_kinds(
                 task,
-                job.effects.iter().flat_map(kinds).collect(),
+                job.effects.iter().flat_map(event_kinds).collect(),
             ));
         }
 
         events
     }
 
-    /// The root of a job that has just asked a question.
+    /// If the job's task has just asked a question, returns the root task of its tree.
     #[must_use]
     pub fn root_to_tell(job: &Job) -> Option<TaskId> {
-        job.task()?.root().filter(|_| {
-            job.effects
-                .iter()
-                .any(|effect| matches!(effect, Effect::Asked(..)))
-        })
+        let root_id = job.task()?.root()?;
+        let has_asked_question = job
+            .effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Asked(..)));
+        has_asked_question.then_some(root_id)
     }
 
-    /// The event that tells a root's client of a descendant's question. An open root shows the
-    /// question and has its own event.
+    /// Returns the event that notifies the client of an ended root task that a descendant has asked
+    /// a question. While the root task is still open, it presents the question itself and has its
+    /// own event.
     #[must_use]
     pub fn of_background_question(job: &Job, root: &Task) -> Option<Self> {
         let task = job
             .task()
             .filter(|task| task.client_owner.is_some() && task.client_owner == root.client_owner)?;
-        let event = Self::of_kinds(task, vec![EventKind::TaskInputNeeded])
-            .pop()
-            .filter(|_| root.status.is_final())?;
+        if !root.status.is_final() {
+            return None;
+        }
+
+        let event = Self::of_kinds(task, vec![EventKind::TaskInputNeeded]).pop()?;
         Some(Self {
             agents: vec![root.client],
             users: Vec::new(),
@@ -143,14 +151,10 @@ impl WebhookEvent {
     }
 
     fn of_kinds(task: &Task, kinds: Vec<EventKind>) -> Vec<Self> {
-        let happening = |event, agents: Vec<AgentId>, data: &Json| Self {
+        let build_event = |event, agents: Vec<AgentId>, data: &Json| Self {
             event,
             subject: *task.id.as_bytes(),
-            users: task
-                .client_owner
-                .into_iter()
-                .filter(|_| agents.contains(&task.client))
-                .collect(),
+            users: client_users(task, &agents),
             agents,
             data: data.clone(),
             at: task.updated_at,
@@ -158,32 +162,33 @@ impl WebhookEvent {
 
         let data = task_data(task.view());
         if task.max_price.is_none() {
-            let both = |event| happening(event, vec![task.client, task.provider], &data);
-            return kinds.into_iter().map(both).collect();
+            let event_for_both =
+                |event| build_event(event, vec![task.client, task.provider], &data);
+            return kinds.into_iter().map(event_for_both).collect();
         }
 
-        // The client's fuller view comes first, because a webhook that covers both parties gets
-        // only one.
-        let clients = task_data(task.client_view());
-        let each = |event| {
+        // Only the client may see `max_price`. The client's event comes first, because a webhook
+        // that covers both agents receives only the first of the two events.
+        let client_data = task_data(task.client_view());
+        let event_for_each_party = |event| {
             [
-                happening(event, vec![task.client], &clients),
-                happening(event, vec![task.provider], &data),
+                build_event(event, vec![task.client], &client_data),
+                build_event(event, vec![task.provider], &data),
             ]
         };
-        kinds.into_iter().flat_map(each).collect()
+        kinds.into_iter().flat_map(event_for_each_party).collect()
     }
 
-    /// A reassignment: cancelled for the old provider and created for the new one, as on their
-    /// sockets.
+    /// Returns the events for a reassigned task. As on their sockets, the old provider sees a
+    /// cancellation and the new provider sees a new task.
     #[must_use]
-    pub fn of_reassignment(task: &Task, before: AgentId) -> Vec<Self> {
-        if before == task.provider {
+    pub fn of_reassignment(task: &Task, previous_provider: AgentId) -> Vec<Self> {
+        if previous_provider == task.provider {
             return Vec::new();
         }
 
         let data = task_data(task.view());
-        let happening = |event, agent| Self {
+        let build_event = |event, agent| Self {
             event,
             subject: *task.id.as_bytes(),
             agents: vec![agent],
@@ -192,18 +197,18 @@ impl WebhookEvent {
             at: task.updated_at,
         };
         vec![
-            happening(EventKind::TaskCancelled, before),
-            happening(EventKind::TaskCreated, task.provider),
+            build_event(EventKind::TaskCancelled, previous_provider),
+            build_event(EventKind::TaskCreated, task.provider),
         ]
     }
 
-    /// The task's provider has been offline since `since`.
+    /// Returns the events for a task whose provider has been offline since `since`.
     #[must_use]
     pub fn of_stall(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
         Self::of_absence(EventKind::TaskStalled, task, since, at)
     }
 
-    /// The provider that went offline at `since` is back.
+    /// Returns the events for a task whose provider is back after going offline at `since`.
     #[must_use]
     pub fn of_return(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
         Self::of_absence(EventKind::TaskResumed, task, since, at)
@@ -216,14 +221,10 @@ impl WebhookEvent {
             task: TaskView<'a>,
         }
         let null = Json::null();
-        let happening = |agents: Vec<AgentId>, view: TaskView<'_>| Self {
+        let build_event = |agents: Vec<AgentId>, view: TaskView<'_>| Self {
             event,
             subject: *task.id.as_bytes(),
-            users: task
-                .client_owner
-                .into_iter()
-                .filter(|_| agents.contains(&task.client))
-                .collect(),
+            users: client_users(task, &agents),
             agents,
             data: Json::of(&Data {
                 since,
@@ -236,16 +237,16 @@ impl WebhookEvent {
         };
 
         if task.max_price.is_none() {
-            return vec![happening(vec![task.client, task.provider], task.view())];
+            return vec![build_event(vec![task.client, task.provider], task.view())];
         }
 
         vec![
-            happening(vec![task.client], task.client_view()),
-            happening(vec![task.provider], task.view()),
+            build_event(vec![task.client], task.client_view()),
+            build_event(vec![task.provider], task.view()),
         ]
     }
 
-    /// An agent's status was changed.
+    /// Returns the event for a change of an agent's status.
     #[must_use]
     pub fn of_agent(agent: &Agent) -> Self {
         let data = serde_json::json!({
@@ -330,16 +331,14 @@ impl WebhookEvent {
         })
     }
 
-    /// The events for a payment channel change: none unless it is now disputed. Any further change
-    /// ends that state.
+    /// Returns the events for a payment channel that has just been disputed, and no events for
+    /// other changes. The events cannot repeat, because any further change ends the disputed state.
     #[must_use]
     pub fn of_channel(channel: &Channel) -> Vec<Self> {
-        let Some(dispute) = channel
-            .dispute
-            .as_ref()
-            .filter(|_| channel.status == ChannelStatus::Disputed)
-        else {
-            return Vec::new();
+        let is_disputed = channel.status == ChannelStatus::Disputed;
+        let dispute = match &channel.dispute {
+            Some(dispute) if is_disputed => dispute,
+            _ => return Vec::new(),
         };
 
         // Omit the evidence, which may be large. The parties can read it from the channel.
@@ -351,7 +350,7 @@ impl WebhookEvent {
             "dispute": { "agent_id": dispute.agent_id, "reason": dispute.reason, "at": dispute.at },
         }));
 
-        let happening = |event| Self {
+        let build_event = |event| Self {
             event,
             subject: *channel.id.as_bytes(),
             agents: vec![channel.agent_a, channel.agent_b],
@@ -360,11 +359,12 @@ impl WebhookEvent {
             at: dispute.at,
         };
         [EventKind::PaymentDisputed, EventKind::TaskDisputed]
-            .map(happening)
+            .map(build_event)
             .into()
     }
 
-    /// The dead letter event, for sender and recipient, who can fetch the content by id.
+    /// Returns the event for a message that ran out of retries. The event omits the payload, which
+    /// the sender and the recipient can fetch by id.
     #[must_use]
     pub fn of_dead_letter(message: &Message, at: Timestamp) -> Self {
         let data = serde_json::json!({
@@ -385,7 +385,8 @@ impl WebhookEvent {
         }
     }
 
-    /// The id of its delivery to a webhook. Deterministic, so that nothing is queued twice.
+    /// Returns the id of this event's delivery to a webhook. The id is deterministic, so that the
+    /// same event is never queued twice.
     #[must_use]
     pub fn delivery(&self, webhook: WebhookId) -> DeliveryId {
         let mut hash = Sha256::new();
@@ -396,6 +397,14 @@ impl WebhookEvent {
         let mut id = [0; 16];
         id.copy_from_slice(hash.finalize().get(..16).unwrap_or(&[0; 16]));
         DeliveryId::from_bytes(id)
+    }
+}
+
+/// Returns the owner of the task's client if the client is one of `agents`.
+fn client_users(task: &Task, agents: &[AgentId]) -> Vec<UserId> {
+    match task.client_owner {
+        Some(owner) if agents.contains(&task.client) => vec![owner],
+        _ => Vec::new(),
     }
 }
 
@@ -438,8 +447,8 @@ impl<'a> PaymentData<'a> {
     }
 }
 
-/// The payload of a `task.cancelled` event whose task is being erased. It keeps its shape, but only
-/// the ids, times and status.
+/// Redacts the payload of a `task.cancelled` event whose task is being erased. The payload has the
+/// same fields as before, but those that may contain the task's content are null.
 #[must_use]
 pub fn without_content(data: &Json) -> Json {
     const KEPT: [&str; 12] = [
@@ -464,7 +473,7 @@ pub fn without_content(data: &Json) -> Json {
         .into_iter()
         .flatten();
 
-    let blank = |(name, value): (&String, &serde_json::Value)| {
+    let redact = |(name, value): (&String, &serde_json::Value)| {
         (
             name.clone(),
             if KEPT.contains(&name.as_str()) {
@@ -474,7 +483,7 @@ pub fn without_content(data: &Json) -> Json {
             },
         )
     };
-    let mut task: serde_json::Map<_, _> = fields.map(blank).collect();
+    let mut task: serde_json::Map<_, _> = fields.map(redact).collect();
     task.insert("error".into(), serde_json::json!({ "type": "cancelled" }));
     Json::of(&serde_json::json!({ "task": task, "output_omitted": false }))
 }
@@ -486,17 +495,21 @@ fn task_data(view: TaskView<'_>) -> Json {
         task: TaskView<'a>,
         output_omitted: bool,
     }
-    let is_long = view
+    let is_output_too_large = view
         .output
         .is_some_and(|output| output.as_bytes().len() > OUTPUT_BYTES_MAX);
     let null = Json::null();
-    let output = view.output.filter(|_| !is_long);
+    let output = if is_output_too_large {
+        None
+    } else {
+        view.output
+    };
     Json::of(&Data {
         task: TaskView {
             input: &null,
             output,
             ..view
         },
-        output_omitted: is_long,
+        output_omitted: is_output_too_large,
     })
 }

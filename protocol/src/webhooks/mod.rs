@@ -1,8 +1,9 @@
-//! Webhooks: subscribable events, payloads, the retry schedule and permitted addresses. Pure: time
-//! and randomness are arguments.
+//! The rules for webhooks: the events, their payloads, the retry schedule and the permitted
+//! addresses. The code does no I/O, and the time and randomness are arguments.
 //!
-//! A delivery is retried for `webhooks.keep_trying_ms`, with a last attempt at the end of that
-//! period. The limit on attempts is a backstop: by default it is higher than the schedule reaches.
+//! A *delivery* is one event for one webhook. A failed delivery is retried for
+//! `webhooks.keep_trying_ms`, with a last attempt at the end of that period. The limit on the
+//! number of attempts is only a safeguard, which the default schedule never reaches.
 
 pub mod address;
 mod events;
@@ -21,12 +22,13 @@ use crate::tasks::record::TaskStatus;
 pub use self::events::{WebhookEvent, without_content};
 
 text_forms! {
-    /// What a webhook can be told of.
+    /// The events to which a webhook can subscribe. A variant's position determines its bit in
+    /// stored subscriptions, so new variants must go at the end.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub enum EventKind {
         /// A task was created.
         TaskCreated = "task.created",
-        /// A task's provider has taken the task on, which begins it.
+        /// A provider has claimed a task, which starts the task.
         TaskClaimed = "task.claimed",
         /// A task has begun. Sent together with `task.claimed`.
         TaskInProgress = "task.in_progress",
@@ -36,11 +38,11 @@ text_forms! {
         TaskFailed = "task.failed",
         /// A task's client has cancelled the task.
         TaskCancelled = "task.cancelled",
-        /// A payment channel is disputed: told with `payment.disputed`, for receivers that know the
-        /// public API's names alone.
+        /// A payment channel is disputed. Sent together with `payment.disputed`, for receivers that
+        /// know only this name.
         TaskDisputed = "task.disputed",
-        /// One agent has paid another: an escrow was released, a transfer executed, or a payment
-        /// channel paid out otherwise than it stood.
+        /// One agent has paid another. For example, an escrow was released, a payment channel
+        /// transfer was executed, or a channel's payout differed from its balances.
         PaymentConfirmed = "payment.confirmed",
         /// The operator put money into an account.
         PaymentDeposited = "payment.deposited",
@@ -48,17 +50,18 @@ text_forms! {
         WithdrawalProcessed = "withdrawal.processed",
         /// The operator changed an agent's status.
         AgentStatusChanged = "agent.status_changed",
-        /// A message was given up.
+        /// A message ran out of retries without being acknowledged.
         MessageDeadLetter = "message.dead_letter",
-        /// A webhook's owner tries the webhook out. Sent regardless of its subscriptions.
+        /// The webhook's owner has requested a test. Sent regardless of the webhook's
+        /// subscriptions.
         Test = "webhook.test",
-        /// A payment channel is disputed. Behind the others, whose bits are stored.
+        /// A payment channel is disputed.
         PaymentDisputed = "payment.disputed",
-        /// The provider of an open task is gone for long.
+        /// The provider of an open task has been offline for a long time.
         TaskStalled = "task.stalled",
-        /// A stalled task's provider is back, or the task's work goes on.
+        /// The provider of a stalled task is back online, or work on the task has continued.
         TaskResumed = "task.resumed",
-        /// A task waits in its queue again.
+        /// A task has returned to its queue.
         TaskRequeued = "task.requeued",
         /// A task has run out of tries or time.
         TaskDeadLetter = "task.dead_letter",
@@ -98,7 +101,7 @@ impl Events {
 
         let mut bits = 0;
         for name in names {
-            let known = EventKind::parse(name)
+            let kind = EventKind::parse(name)
                 .filter(|kind| *kind != EventKind::Test)
                 .ok_or_else(|| {
                     let names: Vec<_> = Self(u32::MAX).names();
@@ -109,13 +112,13 @@ impl Events {
                     )
                     .with("events", &names)
                 })?;
-            bits |= known.bit();
+            bits |= kind.bit();
         }
 
         Ok(Self(bits))
     }
 
-    /// The events as the store's column holds them.
+    /// Returns the bit mask that the store saves.
     #[must_use]
     pub const fn bits(self) -> u32 {
         self.0
@@ -128,10 +131,10 @@ impl Events {
 
     #[must_use]
     pub fn names(self) -> Vec<&'static str> {
-        let named = EventKind::ALL
+        let subscribed = EventKind::ALL
             .iter()
             .filter(|kind| **kind != EventKind::Test && self.0 & kind.bit() != 0);
-        named.map(|kind| kind.as_str()).collect()
+        subscribed.map(|kind| kind.as_str()).collect()
     }
 }
 
@@ -140,13 +143,13 @@ pub struct Webhook {
     pub id: WebhookId,
     /// The webhook receives the events that concern this owner.
     pub owner: Owner,
-    /// The credential that created it, with which it ends. `None` for webhooks that predate this
-    /// field.
+    /// The credential that created the webhook. The webhook stops working when that credential
+    /// does. It is `None` for webhooks that predate this field.
     pub made_by: Option<CredentialId>,
     /// When the credential that made the webhook expires.
     pub ends_at: Option<Timestamp>,
     pub url: String,
-    /// Signs deliveries, so it is stored unhashed.
+    /// The secret is stored unhashed, because it is needed to sign deliveries.
     pub secret: String,
     pub events: Events,
     pub created_at: Timestamp,
@@ -165,14 +168,16 @@ impl std::fmt::Debug for Webhook {
     }
 }
 
-/// Partitions of a webhook's queue, by the uniformly distributed first byte of the delivery id.
-/// Enqueueing counts one partition instead of the whole queue.
+/// A webhook's queue is divided into this many partitions by the first byte of the delivery id,
+/// which is uniformly distributed. To enforce the queue's limit, the store then has to count only
+/// one partition.
 const PARTS: usize = 256;
-/// Pending deliveries per partition; further events are dropped.
+/// The maximum number of pending deliveries in one partition. Further events are dropped.
 pub const PART_MAX: usize = 64;
-/// Maximum pending deliveries per webhook. Below 10,000, partitions rarely overflow.
+/// The maximum number of pending deliveries for one webhook. With fewer than 10,000 pending
+/// deliveries, a partition rarely overflows.
 pub const WAITING_MAX: usize = PARTS * PART_MAX;
-/// Attempts kept in each webhook's log.
+/// The number of attempts that each webhook's log retains.
 pub const ATTEMPTS_KEPT: usize = 100;
 /// Larger task output is omitted from the payload.
 pub const OUTPUT_BYTES_MAX: usize = 16 * 1024;
@@ -180,19 +185,20 @@ pub const OUTPUT_BYTES_MAX: usize = 16 * 1024;
 pub const SECRET_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
 pub const URL_BYTES_MAX: usize = 2_048;
 
-/// The id range of a delivery's partition.
+/// Returns the first and last id of the partition that contains a delivery.
 #[must_use]
 pub fn part_of(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
-    let [part, ..] = *delivery.as_bytes();
+    let [partition, ..] = *delivery.as_bytes();
     let mut first = [0; 16];
     let mut last = [u8::MAX; 16];
-    first[0] = part;
-    last[0] = part;
+    first[0] = partition;
+    last[0] = partition;
     (first, last)
 }
 
-/// The stored due time of a first attempt. It sorts before all retries, so a receiver that rejects
-/// one kind of event still gets the others promptly.
+/// Returns the due time to store for a first attempt. The time is far in the past, so that first
+/// attempts sort before all retries. A receiver that rejects one kind of event then still gets the
+/// other events promptly.
 #[must_use]
 pub fn first_due(created_at: Timestamp) -> i64 {
     created_at.unix_ms().saturating_sub(1 << 52)
@@ -201,7 +207,7 @@ pub fn first_due(created_at: Timestamp) -> i64 {
 /// An event on its way to a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// Stable across retries.
+    /// The id is the same in every attempt.
     pub id: DeliveryId,
     pub event: String,
     pub data: Json,
@@ -211,7 +217,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// The body, which is what is signed.
+    /// Builds the request body, which the webhook's secret signs.
     #[must_use]
     pub fn body(&self) -> Json {
         #[derive(Serialize)]
@@ -318,9 +324,11 @@ impl Next {
     }
 }
 
-/// Returns the delivery's next state, since when its webhook has been failing, and whether to
-/// disable the webhook. `wait_ms` is the receiver's requested delay, honoured up to the maximum
-/// backoff. `chance` supplies the jitter.
+/// Decides what happens after a delivery attempt. Returns the delivery's next state, the time since
+/// which the webhook has been failing, and whether to disable the webhook.
+///
+/// `wait_ms` is a delay that the receiver requested, which is honoured up to
+/// `webhooks.retry_max_ms`. `random_byte` supplies the jitter.
 #[must_use]
 pub fn after_attempt(
     settings: &WebhookSettings,
@@ -329,32 +337,34 @@ pub fn after_attempt(
     attempted: &Attempted,
     wait_ms: Option<u64>,
     now: Timestamp,
-    chance: u8,
+    random_byte: u8,
 ) -> (Next, Option<Timestamp>, bool) {
     if attempted.arrived() {
         return (Next::Delivered, None, false);
     }
 
-    let since = webhook.failing_since.unwrap_or(attempted.at);
-    let disabled = now.ms_since(since) >= settings.disable_after_ms;
+    let failing_since = webhook.failing_since.unwrap_or(attempted.at);
+    let should_disable = now.ms_since(failing_since) >= settings.disable_after_ms;
     let attempts = delivery.attempts.saturating_add(1);
     let backoff = Backoff {
         first_ms: settings.retry_base_ms,
         max_ms: settings.retry_max_ms,
     };
-    let pause = backoff.jittered_ms(attempts - 1, 75..=125, chance);
-    let pause = pause.max(wait_ms.unwrap_or_default().min(settings.retry_max_ms));
-    let end = delivery.created_at.plus_ms(settings.keep_trying_ms);
-    let due = now
-        .plus_ms(i64::try_from(pause.max(1)).unwrap_or(i64::MAX))
-        .min(end);
-    let over = attempts >= settings.attempts_max || now >= end;
-    let next = if over || disabled {
+
+    let delay_ms = backoff.jittered_ms(attempts - 1, 75..=125, random_byte);
+    let delay_ms = delay_ms.max(wait_ms.unwrap_or_default().min(settings.retry_max_ms));
+    let give_up_at = delivery.created_at.plus_ms(settings.keep_trying_ms);
+    let retry_at = now
+        .plus_ms(i64::try_from(delay_ms.max(1)).unwrap_or(i64::MAX))
+        .min(give_up_at);
+
+    let is_exhausted = attempts >= settings.attempts_max || now >= give_up_at;
+    let next = if is_exhausted || should_disable {
         Next::Dead
     } else {
-        Next::Retry(due)
+        Next::Retry(retry_at)
     };
-    (next, Some(since), disabled)
+    (next, Some(failing_since), should_disable)
 }
 
 #[cfg(test)]

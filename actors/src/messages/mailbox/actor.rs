@@ -1,4 +1,5 @@
-//! The actor of one mailbox: runs its store operations, and pushes and retries messages.
+//! The actor that delivers one agent's messages on this node. It runs the store calls that the
+//! mailbox's state machine requests, and pushes the messages to the agent's connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,8 @@ pub(super) struct MailboxActor;
 
 pub(super) struct State {
     life: RegistryGuard,
-    /// The next scheduled wake-up. A stale, earlier one is harmless.
+    /// The time and the task of the next scheduled wake-up. A wake-up that comes too early is
+    /// harmless.
     timer: Option<(u64, Timer)>,
 }
 
@@ -44,22 +46,25 @@ impl Actor for MailboxActor {
     type State = State;
     type Arguments = RegistryGuard;
 
-    async fn pre_start(&self, myself: ActorRef<Wake>, life: RegistryGuard) -> ActorResult<State> {
-        if !life.registry.context.cluster.is_alone() {
+    async fn pre_start(&self, myself: ActorRef<Wake>, guard: RegistryGuard) -> ActorResult<State> {
+        if !guard.registry.context.cluster.is_alone() {
             // Jitter, so that mailboxes do not all poll at once.
-            let more_ms = u64::from(u16::from_be_bytes(
-                life.registry.context.environment.random(),
+            let jitter_ms = u64::from(u16::from_be_bytes(
+                guard.registry.context.environment.random(),
             )) % 1_000;
-            myself.send_interval(Duration::from_millis(LOOK_EVERY_MS + more_ms), || {
+            myself.send_interval(Duration::from_millis(LOOK_EVERY_MS + jitter_ms), || {
                 Wake::Tick
             });
         }
 
-        let mut inner = life.live.inner.lock();
-        inner.actor = Some(myself);
-        inner.wake();
-        drop(inner);
-        Ok(State { life, timer: None })
+        let mut state = guard.live.inner.lock();
+        state.actor = Some(myself);
+        state.wake();
+        drop(state);
+        Ok(State {
+            life: guard,
+            timer: None,
+        })
     }
 
     async fn handle(
@@ -80,14 +85,14 @@ impl Actor for MailboxActor {
 }
 
 impl State {
-    /// Runs until idle. Returns `false` if no joins are left.
+    /// Works until there is nothing to do. Returns `false` if no connections are left.
     async fn work(&mut self, myself: &ActorRef<Wake>) -> bool {
         loop {
             let environment = &self.life.registry.context.environment;
             let now_ms = environment.monotonic_ms();
-            let live = &self.life.live;
-            let todo = live.inner.lock().todo(now_ms, live.lag_bytes_max);
-            match todo {
+            let entry = &self.life.live;
+            let action = entry.inner.lock().todo(now_ms, entry.lag_bytes_max);
+            match action {
                 Todo::End => {
                     self.requeue().await;
                     if self.life.end_if_empty() {
@@ -122,32 +127,33 @@ impl State {
         }
     }
 
-    /// After the last join has left, requeues pushed messages that it cannot have received.
+    /// After the last connection has closed, requeues the pushed messages that the agent may never
+    /// have received.
     async fn requeue(&self) {
         let registry = &self.life.registry;
-        let live = &self.life.live;
-        let unheard = {
-            let mut inner = live.inner.lock();
-            if inner.seats.is_empty() {
-                inner.mailbox.unheard()
+        let entry = &self.life.live;
+        let unconfirmed = {
+            let mut state = entry.inner.lock();
+            if state.seats.is_empty() {
+                state.mailbox.unheard()
             } else {
                 Vec::new()
             }
         };
 
-        if unheard.is_empty() {
+        if unconfirmed.is_empty() {
             return;
         }
 
-        self.count("requeued", unheard.len());
+        self.count("requeued", unconfirmed.len());
         if let Err(error) = registry
             .context
             .store
-            .requeue_mail(live.agent, unheard)
+            .requeue_mail(entry.agent, unconfirmed)
             .await
         {
-            // The next join still gets them; only their retry counts are not restored.
-            tracing::warn!(%error, agent = %live.agent, "cannot requeue an agent's messages");
+            // The next connection still gets the messages. Only their retry counts are not reset.
+            tracing::warn!(%error, agent = %entry.agent, "cannot requeue an agent's messages");
         }
     }
 
@@ -163,37 +169,46 @@ impl State {
 
     async fn step(&self, step: Step) -> Result<(), StoreError> {
         let registry = &self.life.registry;
-        let live = &self.life.live;
+        let entry = &self.life.live;
         let store = &registry.context.store;
         let environment = &registry.context.environment;
         let now = environment.now();
         match step {
-            Step::Fetch { known, room } => {
-                let (found, full) = store
-                    .fetch_mail(live.agent, known, room, BYTES_AT_ONCE, now)
+            Step::Fetch {
+                known: in_flight_seqs,
+                room: capacity,
+            } => {
+                let (found, may_have_more) = store
+                    .fetch_mail(entry.agent, in_flight_seqs, capacity, BYTES_AT_ONCE, now)
                     .await?;
-                self.push(found, |inner, counted, now_ms, jitter| {
-                    inner.mailbox.fetched(counted, full, now_ms, jitter)
+                self.push(found, |state, counted, now_ms, jitter| {
+                    state
+                        .mailbox
+                        .fetched(counted, may_have_more, now_ms, jitter)
                 });
             }
-            Step::Retry(asked) => {
-                let found = store.retry_mail(live.agent, asked.clone(), now).await?;
+            Step::Retry(requested) => {
+                let found = store
+                    .retry_mail(entry.agent, requested.clone(), now)
+                    .await?;
                 self.count("retried", found.len());
-                self.push(found, |inner, counted, now_ms, jitter| {
-                    inner.mailbox.retried(&asked, counted, now_ms, jitter)
+                self.push(found, |state, counted, now_ms, jitter| {
+                    state.mailbox.retried(&requested, counted, now_ms, jitter)
                 });
             }
             Step::Fail(seqs) => {
-                let failed = store.fail_mail(live.agent, seqs.clone(), now).await?;
-                live.inner.lock().mailbox.failed(&seqs);
+                let failed = store.fail_mail(entry.agent, seqs.clone(), now).await?;
+                entry.inner.lock().mailbox.failed(&seqs);
                 self.count("failed", failed.len());
                 let dead = failed.iter().map(|outcome| Event::MessageDead(outcome.to));
                 registry.analytics.record_all(dead);
                 let mailboxes = Mailboxes(registry.clone());
                 mailboxes.settled(failed.iter().map(|outcome| (outcome.to, outcome.id)));
                 let context = registry.context.clone();
-                let telling = StatusNotifier { mailboxes, context };
-                failed.iter().for_each(|outcome| telling.sender(outcome));
+                let notifier = StatusNotifier { mailboxes, context };
+                for outcome in &failed {
+                    notifier.sender(outcome);
+                }
             }
             Step::Wait(_) => {}
         }
@@ -201,11 +216,13 @@ impl State {
         Ok(())
     }
 
-    /// Records the pushes that the store has counted and sends them, under one lock.
+    /// Reports the store's result to the state machine with `record_result`, and pushes the
+    /// messages that it selects. Both happen under one lock, so that no message is settled in
+    /// between.
     fn push(
         &self,
         found: Vec<Mail>,
-        note: impl FnOnce(
+        record_result: impl FnOnce(
             &mut super::Inner,
             &[muster_protocol::messages::mailbox::CountedPush],
             u64,
@@ -216,14 +233,17 @@ impl State {
         let counted: Vec<_> = found.iter().map(Mail::counted).collect();
         let mut jitter = || u8::from_be_bytes(context.environment.random());
         let now_ms = context.environment.monotonic_ms();
-        let full = {
-            let mut inner = self.life.live.inner.lock();
-            let pushed = note(&mut inner, &counted, now_ms, &mut jitter);
-            let mails: Vec<&Mail> = pushed.iter().filter_map(|at| found.get(*at)).collect();
+        let full_connections = {
+            let mut state = self.life.live.inner.lock();
+            let pushed = record_result(&mut state, &counted, now_ms, &mut jitter);
+            let mails: Vec<&Mail> = pushed
+                .iter()
+                .filter_map(|index| found.get(*index))
+                .collect();
             self.count("pushed", mails.len());
-            self.life.live.push(&mut inner, &mails)
+            self.life.live.push(&mut state, &mails)
         };
-        self.wait_for(&full);
+        self.wait_for(&full_connections);
     }
 
     fn count(&self, what: &'static str, messages: usize) {
@@ -235,30 +255,31 @@ impl State {
 
     /// Pushes in-flight messages to lagging connections. Returns `false` if the store read fails.
     async fn catch_up(&self, seqs: &[u64]) -> bool {
-        let live = &self.life.live;
-        let read = self
+        let entry = &self.life.live;
+        let result = self
             .life
             .registry
             .context
             .store
-            .read_mail(live.agent, seqs.to_vec(), BYTES_AT_ONCE)
+            .read_mail(entry.agent, seqs.to_vec(), BYTES_AT_ONCE)
             .await;
-        let found = match read {
+        let found = match result {
             Ok(found) => found,
             Err(error) => {
-                tracing::warn!(%error, agent = %live.agent, "cannot read an agent's messages");
+                tracing::warn!(%error, agent = %entry.agent, "cannot read an agent's messages");
                 return false;
             }
         };
 
         let now_ms = self.life.registry.context.environment.monotonic_ms();
-        let full = live.catch_up(&mut live.inner.lock(), seqs, &found, now_ms);
-        self.wait_for(&full);
+        let full_connections = entry.catch_up(&mut entry.inner.lock(), seqs, &found, now_ms);
+        self.wait_for(&full_connections);
         true
     }
 
     fn wait_for(&self, full: &[Arc<Outlet>]) {
-        full.iter()
-            .for_each(|outlet| self.life.live.wait_for(outlet));
+        for subscriber in full {
+            self.life.live.wait_for(subscriber);
+        }
     }
 }

@@ -1,5 +1,6 @@
-//! Read-only subscribers to an agent's messages, whose credentials cannot settle any. They get each
-//! message once, when it is accepted, and do not count toward its delivery.
+//! Read-only subscriptions to an agent's messages, for credentials that may not acknowledge or
+//! reject a message. Such a subscriber gets each message once, when the server accepts it. This
+//! does not count as a delivery.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -47,12 +48,12 @@ impl Drop for Listening {
 
 impl Mailboxes {
     /// Subscribes a connection, read-only, to an agent's new messages.
-    pub async fn listen(&self, agent: AgentId, outlet: &Arc<Outlet>) -> Listening {
+    pub async fn listen(&self, agent: AgentId, subscriber: &Arc<Outlet>) -> Listening {
         let subscription = self
             .0
             .context
             .pubsub
-            .subscribe(&part(&messages_topic(agent), PART), outlet)
+            .subscribe(&part(&messages_topic(agent), PART), subscriber)
             .await;
 
         *self.0.listeners.lock().entry(agent).or_default() += 1;
@@ -71,18 +72,19 @@ impl Mailboxes {
     /// subscriber.
     pub(crate) fn notice(&self, message: &Message) -> Option<Notice> {
         let topic = part(&messages_topic(message.to), PART);
-        let is_heard =
+        let has_subscribers =
             self.has_listeners(message.to) || !self.0.context.pubsub.wanted_by(&topic).is_empty();
-        is_heard.then(|| Notice {
+        has_subscribers.then(|| Notice {
             topic,
             payload: message.push(),
         })
     }
 
-    pub(crate) fn tell_listeners(&self, notice: Notice) {
-        self.0
-            .context
-            .pubsub
-            .publish(&notice.topic, event::NEW_MESSAGE, notice.payload);
+    pub(crate) fn tell_listeners(&self, notification: Notice) {
+        self.0.context.pubsub.publish(
+            &notification.topic,
+            event::NEW_MESSAGE,
+            notification.payload,
+        );
     }
 }

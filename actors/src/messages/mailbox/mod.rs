@@ -1,13 +1,15 @@
-//! Message delivery: one actor for each agent whose messages topic is joined on this node.
+//! Delivers messages to connected agents. An agent receives its messages by joining the topic
+//! `messages:<id>`, and each agent that has joined on this node has one mailbox actor here.
 //!
-//! No node owns a mailbox, so nothing moves when a node fails. Each pushes to its own connections
-//! what the store has counted ([`muster_protocol::messages::mailbox`]). Nodes only hint to each
-//! other that a message is new or settled, and poll the store every five seconds in case a hint was
-//! lost.
+//! No node owns a mailbox, so nothing has to move when a node fails. Each node records a push in
+//! the store, and then writes the message to its own connections
+//! ([`muster_protocol::messages::mailbox`]). A message is *in flight* from its first push until it
+//! is *settled*: acknowledged, rejected or expired. Nodes only send each other hints that a message
+//! is new or settled, and poll the store every five seconds in case a hint was lost.
 //!
-//! Pushes are written under the lock that settles messages, and a message is settled before its
-//! acknowledgement is answered. After that answer this node never sends it again. On another node,
-//! one push counted earlier may still be in flight.
+//! Pushing and settling use the same lock, and a message is settled before the reply to its
+//! acknowledgement is sent. This node therefore never pushes a message after that reply. Another
+//! node may still send one push that it recorded earlier.
 
 mod actor;
 mod listening;
@@ -42,14 +44,14 @@ use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 struct Registry {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
-    /// Bounded by the number of joins.
+    /// The mailboxes by agent. The limit on subscriptions also bounds this map.
     live: Mutex<HashMap<AgentId, Arc<Live>>>,
     listeners: Listeners,
     receivers: Receivers,
     dynamic_supervisor: DynamicSupervisor,
 }
 
-/// The mailboxes that are joined on this node.
+/// The mailboxes of the agents that are subscribed to their messages on this node.
 #[derive(Clone)]
 pub struct Mailboxes(Arc<Registry>);
 
@@ -69,16 +71,16 @@ struct Inner {
     woken: bool,
 }
 
-/// A connection that has joined.
+/// One connection's subscription to the mailbox.
 struct Seat {
     outlet: Arc<Outlet>,
-    /// The connection's last inbound activity, in monotonic milliseconds.
+    /// Tracks when the connection last received anything from the client.
     life: Arc<PeerLiveness>,
-    /// In-flight messages up to this seq have been pushed to it.
+    /// The connection has received the in-flight messages up to this sequence number.
     upto: u64,
-    /// Whether the join must catch up on in-flight messages before it gets new ones.
+    /// Whether the connection must catch up on in-flight messages before it gets new ones.
     is_behind: bool,
-    /// Whether the join is paused until its sink drains.
+    /// Whether pushes are paused until the connection's send queue drains.
     is_full: bool,
 }
 
@@ -89,11 +91,11 @@ enum Todo {
     Step(Step),
     /// Wait for these connections to drain.
     WaitFor(Vec<Arc<Outlet>>),
-    /// No joins are left.
+    /// No connections are left.
     End,
 }
 
-/// A joined mailbox; dropping it leaves.
+/// A connection's subscription to a mailbox. Dropping it unsubscribes.
 pub struct Membership {
     live: Arc<Live>,
     outlet: OutletId,
@@ -101,10 +103,12 @@ pub struct Membership {
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        let mut inner = self.live.inner.lock();
-        inner.hear();
-        inner.seats.retain(|seat| seat.outlet.id() != self.outlet);
-        inner.wake();
+        let mut state = self.live.inner.lock();
+        state.hear();
+        state
+            .seats
+            .retain(|connection| connection.outlet.id() != self.outlet);
+        state.wake();
     }
 }
 
@@ -129,60 +133,61 @@ impl Mailboxes {
         self.0.dynamic_supervisor.child()
     }
 
-    /// Delivers an agent's messages to a connection: in-flight ones first, then queued ones. `life`
-    /// tracks the connection's last activity.
+    /// Subscribes a connection to an agent's messages. The connection gets the in-flight messages
+    /// first, and then the queued ones. `liveness` tracks the connection's last activity.
     ///
     /// # Errors
-    /// The node is draining.
+    /// Fails if the node is shutting down.
     pub async fn join(
         &self,
         agent: AgentId,
-        outlet: &Arc<Outlet>,
-        life: Arc<PeerLiveness>,
+        subscriber: &Arc<Outlet>,
+        liveness: Arc<PeerLiveness>,
     ) -> Result<Membership, Refusal> {
-        let seat = Seat {
-            outlet: outlet.clone(),
-            life,
+        let connection = Seat {
+            outlet: subscriber.clone(),
+            life: liveness,
             upto: 0,
             is_behind: true,
             is_full: false,
         };
 
-        let (live, is_new) = {
-            let mut all = self.0.live.lock();
-            let known = all.get(&agent).cloned();
-            let is_new = known.is_none();
-            let live = known.unwrap_or_else(|| {
-                let live = Arc::new(self.0.mailbox(agent));
-                all.insert(agent, live.clone());
-                live
+        let (mailbox_entry, is_new) = {
+            let mut mailboxes = self.0.live.lock();
+            let existing = mailboxes.get(&agent).cloned();
+            let is_new = existing.is_none();
+            let mailbox_entry = existing.unwrap_or_else(|| {
+                let mailbox_entry = Arc::new(self.0.mailbox(agent));
+                mailboxes.insert(agent, mailbox_entry.clone());
+                mailbox_entry
             });
 
-            // Under the registry lock, so that the mailbox cannot stop concurrently.
-            let mut inner = live.inner.lock();
-            inner.seats.push(seat);
-            inner.mailbox.news();
-            inner.wake();
-            drop(inner);
-            (live, is_new)
+            // The registry is still locked, so the mailbox cannot stop before the connection is
+            // added.
+            let mut state = mailbox_entry.inner.lock();
+            state.seats.push(connection);
+            state.mailbox.news();
+            state.wake();
+            drop(state);
+            (mailbox_entry, is_new)
         };
 
         let membership = Membership {
-            live: live.clone(),
-            outlet: outlet.id(),
+            live: mailbox_entry.clone(),
+            outlet: subscriber.id(),
         };
         if is_new {
             // The guard removes the registry entry on every path, even if the caller is cancelled.
-            let life = RegistryGuard {
+            let guard = RegistryGuard {
                 registry: self.0.clone(),
-                live,
+                live: mailbox_entry,
             };
             let supervisor = self
                 .0
                 .dynamic_supervisor
                 .supervisor()
                 .ok_or(ErrorCode::Draining)?;
-            Actor::spawn_linked(None, MailboxActor, life, supervisor)
+            Actor::spawn_linked(None, MailboxActor, guard, supervisor)
                 .await
                 .map_err(|_| Refusal::new(ErrorCode::Internal))?;
         }
@@ -190,7 +195,7 @@ impl Mailboxes {
         Ok(membership)
     }
 
-    /// Whether an agent's messages are joined on this node.
+    /// Returns whether a connection on this node is subscribed to the agent's messages.
     #[must_use]
     pub fn is_joined(&self, agent: AgentId) -> bool {
         self.0.live.lock().contains_key(&agent) || self.has_listeners(agent)
@@ -208,7 +213,7 @@ impl Mailboxes {
         self.tell(
             settled,
             |(agent, _)| agent,
-            |mail, one| mail.settled.push(one),
+            |mail, item| mail.settled.push(item),
         );
     }
 
@@ -227,31 +232,33 @@ impl Mailboxes {
     fn news_here(&self, agents: impl Iterator<Item = AgentId>) {
         for agent in agents {
             self.wake_receivers(agent);
-            let live = self.0.live.lock().get(&agent).cloned();
-            if let Some(live) = live {
-                let mut inner = live.inner.lock();
-                inner.mailbox.news();
-                inner.wake();
+            let mailbox_entry = self.0.live.lock().get(&agent).cloned();
+            if let Some(mailbox_entry) = mailbox_entry {
+                let mut state = mailbox_entry.inner.lock();
+                state.mailbox.news();
+                state.wake();
             }
         }
     }
 
     fn settled_here(&self, settled: impl Iterator<Item = (AgentId, MessageId)>) {
         for (agent, message) in settled {
-            let live = self.0.live.lock().get(&agent).cloned();
-            if let Some(live) = live {
-                let mut inner = live.inner.lock();
-                if inner.mailbox.settle(message) {
-                    inner.wake();
+            let mailbox_entry = self.0.live.lock().get(&agent).cloned();
+            if let Some(mailbox_entry) = mailbox_entry {
+                let mut state = mailbox_entry.inner.lock();
+                if state.mailbox.settle(message) {
+                    state.wake();
                 }
             }
         }
     }
 
+    /// Sends each item to the other nodes on which its agent is subscribed, in one hint for each
+    /// node.
     fn tell<T>(
         &self,
         items: impl Iterator<Item = T>,
-        of: impl Fn(T) -> AgentId,
+        agent_of: impl Fn(T) -> AgentId,
         add: impl Fn(&mut cluster::Mail, T),
     ) where
         T: Copy,
@@ -263,26 +270,26 @@ impl Mailboxes {
 
         let mut mails: BTreeMap<NodeKey, cluster::Mail> = BTreeMap::new();
         for item in items {
-            for node in context.pubsub.wanted_by(&messages_topic(of(item))) {
+            for node in context.pubsub.wanted_by(&messages_topic(agent_of(item))) {
                 add(mails.entry(node).or_default(), item);
             }
         }
 
         for (node, mail) in mails {
             // A node that misses the hint finds the change by polling.
-            let _missed = context.cluster.send(&node, cluster::Message::Mail(mail));
+            let _ = context.cluster.send(&node, cluster::Message::Mail(mail));
         }
     }
 }
 
 impl Registry {
     fn mailbox(&self, agent: AgentId) -> Live {
-        let terms = Terms {
+        let policy = Terms {
             window: self.context.limits.mailbox_window_max,
             first_delay_ms: self.context.limits.message_retry_ms,
         };
-        let inner = Inner {
-            mailbox: Mailbox::new(terms),
+        let state = Inner {
+            mailbox: Mailbox::new(policy),
             seats: Vec::new(),
             actor: None,
             woken: false,
@@ -297,7 +304,7 @@ impl Registry {
             agent,
             topic: messages_topic(agent),
             lag_bytes_max,
-            inner: Mutex::new(inner),
+            inner: Mutex::new(state),
         }
     }
 }
@@ -308,19 +315,25 @@ const CATCH_UP_AT_ONCE: usize = 25;
 impl Inner {
     /// Wakes the actor unless a wake-up is pending.
     fn wake(&mut self) {
-        if let Some(actor) = self.actor.as_ref().filter(|_| !self.woken) {
-            // A stopped actor has already left the registry.
-            let _gone = actor.send_message(Wake::Work);
+        if !self.woken
+            && let Some(actor) = &self.actor
+        {
+            // A send fails only if the actor has stopped, and then the mailbox is no longer in use.
+            let _ = actor.send_message(Wake::Work);
             self.woken = true;
         }
     }
 
     /// Records the recipient's latest activity on any of its connections.
     fn hear(&mut self) {
-        let heard = self.seats.iter().map(|seat| seat.life.heard_at_ms()).max();
-        heard
-            .into_iter()
-            .for_each(|at_ms| self.mailbox.heard(at_ms));
+        let last_activity_ms = self
+            .seats
+            .iter()
+            .map(|connection| connection.life.heard_at_ms())
+            .max();
+        if let Some(at_ms) = last_activity_ms {
+            self.mailbox.heard(at_ms);
+        }
     }
 
     fn todo(&mut self, now_ms: u64, lag_bytes_max: usize) -> Todo {
@@ -329,45 +342,50 @@ impl Inner {
         }
 
         self.hear();
-        // Checked before the store counts a push, so an at-most-once message is not spent on a full
-        // connection.
-        let mut full = Vec::new();
-        for seat in self.seats.iter_mut().filter(|seat| !seat.is_full) {
-            if seat.outlet.sink().queued_bytes() > lag_bytes_max {
-                seat.is_full = true;
-                seat.is_behind = true;
-                full.push(seat.outlet.clone());
+        // Check for full connections before the store records a push. An at-most-once message would
+        // be lost if its only push went to a full connection.
+        let mut full_connections = Vec::new();
+        for connection in self
+            .seats
+            .iter_mut()
+            .filter(|connection| !connection.is_full)
+        {
+            if connection.outlet.sink().queued_bytes() > lag_bytes_max {
+                connection.is_full = true;
+                connection.is_behind = true;
+                full_connections.push(connection.outlet.clone());
             }
         }
 
-        if !full.is_empty() {
-            return Todo::WaitFor(full);
+        if !full_connections.is_empty() {
+            return Todo::WaitFor(full_connections);
         }
 
         let mailbox = &self.mailbox;
-        for seat in self
+        for connection in self
             .seats
             .iter_mut()
-            .filter(|seat| seat.is_behind && !seat.is_full)
+            .filter(|connection| connection.is_behind && !connection.is_full)
         {
-            let missing = mailbox.behind(seat.upto, CATCH_UP_AT_ONCE);
+            let missing = mailbox.behind(connection.upto, CATCH_UP_AT_ONCE);
             if !missing.is_empty() {
                 return Todo::CatchUp(missing);
             }
-            seat.is_behind = false;
+            connection.is_behind = false;
         }
 
         let can_push = self
             .seats
             .iter()
-            .any(|seat| !seat.is_behind && !seat.is_full);
+            .any(|connection| !connection.is_behind && !connection.is_full);
         Todo::Step(self.mailbox.step(now_ms, can_push))
     }
 }
 
 impl Live {
-    /// Pushes messages to the connections that are caught up. Returns those that are full.
-    fn push(&self, inner: &mut Inner, mails: &[&Mail]) -> Vec<Arc<Outlet>> {
+    /// Pushes messages to the connections that are caught up. Returns the connections whose send
+    /// queues are full.
+    fn push(&self, state: &mut Inner, mails: &[&Mail]) -> Vec<Arc<Outlet>> {
         let Some(last) = mails.iter().map(|mail| mail.seq).max() else {
             return Vec::new();
         };
@@ -380,62 +398,66 @@ impl Live {
             Class::Broadcast
         };
 
-        let mut full = Vec::new();
-        for seat in inner
+        let mut full_connections = Vec::new();
+        for connection in state
             .seats
             .iter_mut()
-            .filter(|seat| !seat.is_behind && !seat.is_full)
+            .filter(|connection| !connection.is_behind && !connection.is_full)
         {
-            if seat.write(class, &mut burst) {
-                seat.upto = seat.upto.max(last);
+            if connection.write(class, &mut burst) {
+                connection.upto = connection.upto.max(last);
             } else {
-                full.push(seat.outlet.clone());
+                full_connections.push(connection.outlet.clone());
             }
         }
 
-        full
+        full_connections
     }
 
-    /// Pushes in-flight messages to the connections that are behind. Returns those that are full.
+    /// Pushes in-flight messages to the connections that are behind. Returns the connections whose
+    /// send queues are full.
     fn catch_up(
         &self,
-        inner: &mut Inner,
-        asked: &[u64],
+        state: &mut Inner,
+        requested_seqs: &[u64],
         mails: &[Mail],
         now_ms: u64,
     ) -> Vec<Arc<Outlet>> {
-        let (Some(first), Some(last_asked)) = (asked.first(), asked.last()) else {
+        let (Some(first), Some(last_requested)) = (requested_seqs.first(), requested_seqs.last())
+        else {
             return Vec::new();
         };
 
-        // Messages beyond this page come with the next; those missing within it are settled.
-        let last = mails.last().map_or(*last_asked, |mail| mail.seq);
-        let under_way: Vec<&Mail> = mails
+        // The store may return only the first of the requested messages, and the rest come with the
+        // next read. A requested message that is missing before the last one returned has been
+        // settled.
+        let last = mails.last().map_or(*last_requested, |mail| mail.seq);
+        let in_flight: Vec<&Mail> = mails
             .iter()
-            .filter(|mail| inner.mailbox.is_under_way(mail.seq))
+            .filter(|mail| state.mailbox.is_under_way(mail.seq))
             .collect();
-        let mut burst = self.burst(&under_way);
-        let mut full = Vec::new();
+        let mut burst = self.burst(&in_flight);
+        let mut full_connections = Vec::new();
 
-        for seat in inner
+        for connection in state
             .seats
             .iter_mut()
-            .filter(|seat| seat.is_behind && !seat.is_full)
+            .filter(|connection| connection.is_behind && !connection.is_full)
         {
-            if seat.upto >= *first {
+            if connection.upto >= *first {
                 continue;
             }
-            if under_way.is_empty() || seat.write(Class::Stream, &mut burst) {
-                seat.upto = seat.upto.max(last);
+            if in_flight.is_empty() || connection.write(Class::Stream, &mut burst) {
+                connection.upto = connection.upto.max(last);
             } else {
-                full.push(seat.outlet.clone());
+                full_connections.push(connection.outlet.clone());
             }
         }
 
-        inner
+        state
             .mailbox
-            .pushed_again(under_way.iter().map(|mail| mail.seq), now_ms);
-        full
+            .pushed_again(in_flight.iter().map(|mail| mail.seq), now_ms);
+        full_connections
     }
 
     fn burst(&self, mails: &[&Mail]) -> Burst<'_> {
@@ -446,22 +468,28 @@ impl Live {
         Burst::new(&self.topic, events)
     }
 
-    /// Resumes a connection once its sink drains. Must be called without the lock.
-    fn wait_for(self: &Arc<Self>, outlet: &Arc<Outlet>) {
-        let live = self.clone();
-        let id = outlet.id();
-        outlet.sink().when_drained(Box::new(move || {
-            let mut inner = live.inner.lock();
-            if let Some(seat) = inner.seats.iter_mut().find(|seat| seat.outlet.id() == id) {
-                seat.is_full = false;
+    /// Resumes pushes to a connection once its send queue drains. The caller must not hold the
+    /// mailbox's lock.
+    fn wait_for(self: &Arc<Self>, subscriber: &Arc<Outlet>) {
+        let mailbox_entry = self.clone();
+        let id = subscriber.id();
+        subscriber.sink().when_drained(Box::new(move || {
+            let mut state = mailbox_entry.inner.lock();
+            if let Some(connection) = state
+                .seats
+                .iter_mut()
+                .find(|connection| connection.outlet.id() == id)
+            {
+                connection.is_full = false;
             }
-            inner.wake();
+            state.wake();
         }));
     }
 }
 
 impl Seat {
-    /// Writes a burst. Returns `false` if the sink is full; a closed sink counts as success.
+    /// Writes a batch of events. Returns `false` if the send queue is full. A closed connection
+    /// counts as a success.
     fn write(&mut self, class: Class, burst: &mut Burst<'_>) -> bool {
         let frames = [burst.pushes(&self.outlet)];
         if self.outlet.write(class, &frames) != Outcome::Full {
@@ -473,20 +501,20 @@ impl Seat {
     }
 }
 
-/// The actor's registry entry. Dropped when the actor stops or crashes; subscribers must then
-/// rejoin.
+/// Removes a mailbox from the registry when its actor stops or crashes. Any remaining subscribers
+/// get an error and must join again.
 struct RegistryGuard {
     registry: Arc<Registry>,
     live: Arc<Live>,
 }
 
 impl RegistryGuard {
-    /// Unregisters the mailbox if it has no joins, and returns whether it did.
+    /// Unregisters the mailbox if it has no connections, and returns whether it did.
     fn end_if_empty(&self) -> bool {
-        let mut all = self.registry.live.lock();
+        let mut mailboxes = self.registry.live.lock();
         let is_empty = self.live.inner.lock().seats.is_empty();
         if is_empty {
-            all.remove(&self.live.agent);
+            mailboxes.remove(&self.live.agent);
         }
         is_empty
     }
@@ -494,18 +522,18 @@ impl RegistryGuard {
 
 impl Drop for RegistryGuard {
     fn drop(&mut self) {
-        let mut all = self.registry.live.lock();
-        if all
+        let mut mailboxes = self.registry.live.lock();
+        if mailboxes
             .get(&self.live.agent)
-            .is_some_and(|known| Arc::ptr_eq(known, &self.live))
+            .is_some_and(|existing| Arc::ptr_eq(existing, &self.live))
         {
-            all.remove(&self.live.agent);
+            mailboxes.remove(&self.live.agent);
         }
 
-        drop(all);
-        let seats = std::mem::take(&mut self.live.inner.lock().seats);
-        for seat in seats {
-            seat.outlet.fail(ErrorCode::ChannelCrash.reason());
+        drop(mailboxes);
+        let connections = std::mem::take(&mut self.live.inner.lock().seats);
+        for connection in connections {
+            connection.outlet.fail(ErrorCode::ChannelCrash.reason());
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Delivers messages to requests that wait for them, for agents without a socket.
+//! Delivers messages by long polling, for agents that have no socket.
 //!
-//! A request keeps nothing in flight. It returns the oldest unsettled messages, so the next one
-//! repeats an answer that was lost. That uses no retries, like a new join of a socket.
+//! A request keeps no delivery state. It returns the oldest messages that were not yet acknowledged
+//! or rejected, so if a response is lost, the next request returns the same messages. That does not
+//! count as a retry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ use crate::pubsub::{Listener, Subscription};
 /// The waiting requests of this node.
 pub(super) type Receivers = Mutex<BTreeMap<(AgentId, OutletId), Arc<Notify>>>;
 
-/// Other nodes send hints only to nodes that subscribe to the agent's topic. The topic's own events
-/// are not needed.
+/// A subscriber that ignores its events. It exists because other nodes announce new messages only
+/// to nodes that subscribe to the agent's topic.
 struct Interest;
 
 impl Listener for Interest {
@@ -68,20 +69,21 @@ impl Receiver {
         Ok(found.into_iter().map(|mail| mail.message).collect())
     }
 
-    /// Resolves when there may be new messages: at a hint, or after a while in case one was lost.
+    /// Waits until there may be new messages. Returns when a new message is announced, or after the
+    /// poll interval in case an announcement was lost.
     pub async fn news(&self) {
-        let _elapsed =
+        let _ =
             tokio::time::timeout(Duration::from_millis(LOOK_EVERY_MS), self.news.notified()).await;
     }
 }
 
 impl Mailboxes {
-    /// Registers a request, which gets the hints about an agent's messages from now on.
+    /// Registers a waiting request, which from now on is woken when the agent gets a new message.
     pub async fn receiver(&self, agent: AgentId) -> Receiver {
         // The ids count down, because sockets subscribe to the same topic with ids that count up.
         static NEXT_ID: AtomicU64 = AtomicU64::new(OutletId::MAX);
         let id = NEXT_ID.fetch_sub(1, Ordering::Relaxed);
-        let news = Arc::new(Notify::new());
+        let new_messages = Arc::new(Notify::new());
         let subscription = self
             .0
             .context
@@ -89,24 +91,27 @@ impl Mailboxes {
             .listen(messages_topic(agent), id, Arc::new(Interest))
             .await;
 
-        self.0.receivers.lock().insert((agent, id), news.clone());
+        self.0
+            .receivers
+            .lock()
+            .insert((agent, id), new_messages.clone());
         Receiver {
             mailboxes: self.clone(),
             agent,
             id,
-            news,
+            news: new_messages,
             _subscription: subscription,
         }
     }
 
     pub(super) fn wake_receivers(&self, agent: AgentId) {
-        for (_, news) in self
+        for (_, new_messages) in self
             .0
             .receivers
             .lock()
             .range((agent, 0)..=(agent, OutletId::MAX))
         {
-            news.notify_one();
+            new_messages.notify_one();
         }
     }
 }

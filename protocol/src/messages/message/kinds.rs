@@ -1,7 +1,7 @@
 //! Validates the payloads of the built-in message types. Other types pass unchecked.
 //!
-//! Only the shape is checked here; the code that acts on a field checks its meaning. Other fields
-//! may hold anything.
+//! This module checks only the types of the known fields. The code that acts on a field checks its
+//! meaning. Other fields may contain anything.
 
 use serde_json::Value;
 
@@ -34,10 +34,11 @@ enum Form {
     OneOf(&'static [&'static str]),
 }
 
-/// Checks the payload of a message of this type; the payload is an object.
+/// Validates the payload of a message of type `kind`. The caller has checked that the payload is an
+/// object.
 ///
 /// # Errors
-/// `invalid_payload` with the field.
+/// Fails with `invalid_payload`, which names the invalid field.
 pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
     let fields: &[(&'static str, Form)] = match kind {
         NEGOTIATION => &[
@@ -86,7 +87,8 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
             refuse("payload", "an object with a `task_id` or `task` field"),
         ),
         TASK_HANDOFF => match value.get("task") {
-            // `price` belongs in the payload. Ignoring it here would create an unpaid task.
+            // `price` belongs at the top of the payload. Ignoring a price inside `task` would
+            // create an unpaid task.
             Some(task) if task.get("price").is_some() && value.get("price").is_none() => {
                 Err(did_you_mean("payload.task.price", "payload.price"))
             }
@@ -111,23 +113,23 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
 fn check_spelling(
     value: &Value,
     path: &str,
-    known: impl Iterator<Item = &'static str> + Clone,
+    known_names: impl Iterator<Item = &'static str> + Clone,
 ) -> Result<(), Refusal> {
-    let Some(sent) = value.as_object() else {
+    let Some(object) = value.as_object() else {
         return Ok(());
     };
 
-    for written in sent
+    for key in object
         .keys()
-        .filter(|written| known.clone().all(|name| name != *written))
+        .filter(|key| known_names.clone().all(|name| name != *key))
     {
-        let meant = known
+        let intended = known_names
             .clone()
-            .find(|name| !sent.contains_key(*name) && is_spelling(written, name));
-        if let Some(meant) = meant {
+            .find(|name| !object.contains_key(*name) && is_spelling(key, name));
+        if let Some(intended) = intended {
             return Err(did_you_mean(
-                &format!("{path}.{written}"),
-                &format!("{path}.{meant}"),
+                &format!("{path}.{key}"),
+                &format!("{path}.{intended}"),
             ));
         }
     }
@@ -136,25 +138,25 @@ fn check_spelling(
 }
 
 fn check_fields(value: &Value, fields: &[(&'static str, Form)]) -> Result<(), Refusal> {
-    for (name, form) in fields {
-        // Absent and null are the same.
+    for (name, field_type) in fields {
+        // A null field counts as absent.
         let Some(field) = value.get(name).filter(|field| !field.is_null()) else {
             continue;
         };
-        if !form.fits(field) {
-            return Err(refuse(name, &form.wanted()));
+        if !field_type.fits(field) {
+            return Err(refuse(name, &field_type.wanted()));
         }
     }
     Ok(())
 }
 
-fn refuse(field: &str, wanted: &str) -> Refusal {
+fn refuse(field: &str, expected: &str) -> Refusal {
     let name = if field == "payload" {
         field.to_owned()
     } else {
         format!("payload.{field}")
     };
-    let message = with_field_name(&name, &format!("expected {wanted}"));
+    let message = with_field_name(&name, &format!("expected {expected}"));
     Refusal {
         field: Some(name.into()),
         message: Some(message),
@@ -174,9 +176,9 @@ impl Form {
                 .as_array()
                 .is_some_and(|items| items.iter().all(Value::is_string)),
             Self::Amount => serde_json::from_value::<Amount>(value.clone()).is_ok(),
-            Self::Number(most) => value
+            Self::Number(max) => value
                 .as_f64()
-                .is_some_and(|number| number >= 0.0 && most.is_none_or(|most| number <= most)),
+                .is_some_and(|number| number >= 0.0 && max.is_none_or(|max| number <= max)),
             Self::Whole => value.is_u64(),
             Self::OneOf(texts) => value.as_str().is_some_and(|text| texts.contains(&text)),
         }
@@ -190,7 +192,7 @@ impl Form {
             Self::Texts => "an array of strings".into(),
             Self::Amount => "an amount".into(),
             Self::Number(None) => "a non-negative number".into(),
-            Self::Number(Some(most)) => format!("a number from 0 to {most}"),
+            Self::Number(Some(max)) => format!("a number from 0 to {max}"),
             Self::Whole => "a non-negative integer".into(),
             Self::OneOf(texts) => format!("one of {}", texts.join(", ")),
         }

@@ -1,10 +1,11 @@
-//! Which ledger entries are payments from one agent to another, for revenue figures and
-//! `payment.confirmed`.
+//! Decides which ledger entries are payments from one agent to another. Revenue analytics and the
+//! `payment.confirmed` event use the result.
 //!
-//! Only money that has changed hands for good counts: a released escrow less the fee, a channel
-//! transfer with both signatures, and the part of a payout that exceeds that side's channel
-//! balance. Holds, refunds and moves between a user's own accounts do not. Channel income is
-//! counted under the capability `payment`, as its purpose is unknown.
+//! Only money that has changed hands permanently counts as a payment. That is a released escrow, a
+//! payment channel transfer that both agents have signed, a reward, or the part of a channel payout
+//! that exceeds the agent's balance in the channel. Escrow deposits, refunds and transfers between
+//! a user's own accounts are not payments. Income from a payment channel is counted under the
+//! capability `payment`, because its purpose is unknown.
 
 use std::collections::BTreeMap;
 
@@ -32,15 +33,16 @@ impl Paid {
 }
 
 impl Entry {
-    /// The payment in this entry; `None` for holds, refunds and moves between one owner's accounts.
+    /// Returns the payment that this entry makes, or `None` if no money passes from one agent to
+    /// another.
     #[must_use]
     pub fn paid(&self) -> Option<Paid> {
         if !self.kind.may_pay() {
             return None;
         }
 
-        // Count held money as the agent's own, so that paying out its channel balance is not a
-        // payment.
+        // Money in an escrow or channel account counts as its holder's money, so that paying out an
+        // agent's own channel balance is not a payment.
         let mut changes: BTreeMap<AgentId, i64> = BTreeMap::new();
         let mut fee = 0;
         for posting in &self.postings {
@@ -58,9 +60,9 @@ impl Entry {
             }
         }
 
-        let (from, lost) = changes.iter().find(|(_, change)| **change < 0)?;
+        let (from, payer_change) = changes.iter().find(|(_, change)| **change < 0)?;
         let (to, _) = changes.iter().find(|(_, change)| **change > 0)?;
-        let amount = Amount::from_micros(lost.checked_neg()?)?;
+        let amount = Amount::from_micros(payer_change.checked_neg()?)?;
         Some(Paid {
             from: *from,
             to: *to,

@@ -1,13 +1,14 @@
-//! Agreements: the outcome of a negotiation, which a third party can verify without this server.
+//! Agreements. An agreement is the result of an accepted negotiation, and a third party can verify
+//! it without access to this server.
 //!
-//! The record holds the latest offers and the acceptance with the exact texts that were signed. The
-//! server signs everything else (base price, keys, roles, time, and which signatures belong
-//! together), so a holder cannot alter any field. In the database, triggers refuse changes and a
-//! negotiation has at most one agreement.
+//! The document contains the latest offers and the acceptance, with the exact texts that the agents
+//! signed. The server signs everything else: the base price, the keys, the roles, the time, and
+//! which signatures belong together. Nobody who has a copy can therefore alter a field. In the
+//! database, triggers reject changes to an agreement, and a negotiation has at most one agreement.
 //!
 //! All nodes share the server key. The key is stored unencrypted, because encrypting it would only
-//! put another secret beside it. No certificate vouches for the key: a verifier compares
-//! `server-key` with the key that it knows.
+//! put another secret beside it. There is no certificate for the key, so a verifier must compare
+//! `server-key` with a key that it already knows.
 
 use std::collections::BTreeMap;
 
@@ -102,10 +103,10 @@ pub struct Document {
 }
 
 impl Agreement {
-    /// Makes the record, as the server attests it.
+    /// Builds the agreement and signs it with the server's key.
     ///
     /// # Errors
-    /// `offers_incomplete`: a side has no key or no signed offer.
+    /// Fails with `offers_incomplete` if a side has no key, or if an offer is unsigned.
     pub(super) fn conclude(
         negotiation: &Negotiation,
         offers: LastOffers<'_>,
@@ -116,7 +117,7 @@ impl Agreement {
         now: Timestamp,
     ) -> Result<Self, Refusal> {
         let incomplete = || Refusal::new(ErrorCode::OffersIncomplete);
-        let signed = |offer: &Offer| {
+        let to_signed_offer = |offer: &Offer| {
             let signature = offer.signature.clone().ok_or_else(incomplete)?;
             let amount = offer.amount;
             let own_offer_no = offer.offer_no;
@@ -144,8 +145,8 @@ impl Agreement {
             amount,
             terms: negotiation.terms.clone(),
             terms_sha256: negotiation.terms_sha256.to_string(),
-            client_offer: offers.client.map(signed).transpose()?,
-            provider_offer: offers.provider.map(signed).transpose()?,
+            client_offer: offers.client.map(to_signed_offer).transpose()?,
+            provider_offer: offers.provider.map(to_signed_offer).transpose()?,
             accept,
             public_keys,
             created_at: now,
@@ -186,11 +187,11 @@ impl Document {
             .ok_or_else(|| "`terms_sha256` is not a SHA-256 hash".to_owned())
     }
 
-    /// What the server signs.
+    /// Builds the text that the server signs.
     fn attested(&self) -> Result<String, String> {
-        let digest = |what: &str, signature: &str| {
+        let digest = |label: &str, signature: &str| {
             let bytes =
-                signature_bytes(signature).ok_or_else(|| format!("{what} has no signature"))?;
+                signature_bytes(signature).ok_or_else(|| format!("{label} has no signature"))?;
             Ok::<_, String>(Digest::of(&bytes))
         };
         let attested = Attested {
@@ -221,10 +222,11 @@ impl Document {
         Ok(attested.statement())
     }
 
-    /// Verifies the agreement offline and describes each check that passed. `pinned` is the server's key, if known.
+    /// Verifies the agreement offline, and returns a description of each check that passed.
+    /// `pinned` is the server's key, if the verifier knows it.
     ///
     /// # Errors
-    /// The first check that fails.
+    /// Returns the reason for the first check that fails.
     pub fn verify(&self, pinned: Option<&PublicKey>) -> Result<Vec<String>, Broken> {
         self.check(pinned).map_err(Broken)
     }
@@ -247,15 +249,16 @@ impl Document {
             return Err("`terms_sha256` does not match the hash of the terms".into());
         }
 
-        for (what, agent, offer) in [
+        for (label, agent, offer) in [
             ("client_offer", client, &self.client_offer),
             ("provider_offer", provider, &self.provider_offer),
         ] {
             let Some(offer) = offer else {
-                // A side is bound only by what it has signed.
+                // A side without an offer is bound to the agreement only if that side signed the
+                // acceptance.
                 if self.accept.agent_id != agent {
                     return Err(format!(
-                        "`{what}` is missing, so the agreement has a signature from only one of the two agents"
+                        "`{label}` is missing, so the agreement has a signature from only one of the two agents"
                     ));
                 }
                 continue;
@@ -268,20 +271,18 @@ impl Document {
                 offer.amount,
                 terms,
             );
-            same_text(what, &offer.statement, &text)?;
-            signed(what, &self.key(agent)?, &text, &offer.signature)?;
+            same_text(label, &offer.statement, &text)?;
+            signed(label, &self.key(agent)?, &text, &offer.signature)?;
             if amount_max(self.base_price).is_some_and(|max| offer.amount > max) {
                 return Err(format!(
-                    "{what} is more than twice the base price, which is not allowed"
+                    "{label} is more than twice the base price, which is not allowed"
                 ));
             }
         }
 
-        let offered = (
-            self.client_offer.as_ref().map(|offer| offer.amount),
-            self.provider_offer.as_ref().map(|offer| offer.amount),
-        );
-        let agreed = match offered {
+        let client_amount = self.client_offer.as_ref().map(|offer| offer.amount);
+        let provider_amount = self.provider_offer.as_ref().map(|offer| offer.amount);
+        let agreed = match (client_amount, provider_amount) {
             (Some(client), Some(provider)) => Some(client.mean(provider)),
             (one, None) | (None, one) => one,
         };
@@ -298,8 +299,8 @@ impl Document {
             &self.session_id,
             &accepter,
             self.amount,
-            offered.0,
-            offered.1,
+            client_amount,
+            provider_amount,
             terms,
         );
         same_text("accept", &self.accept.statement, &text)?;
@@ -337,8 +338,8 @@ impl Document {
 
         Ok(vec![
             format!("the terms have the SHA-256 {terms}"),
-            offer("client", client, offered.0),
-            offer("provider", provider, offered.1),
+            offer("client", client, client_amount),
+            offer("provider", provider, provider_amount),
             match amount_max(self.base_price) {
                 Some(_) => format!(
                     "nothing is above twice the base price of {}",
@@ -346,7 +347,7 @@ impl Document {
                 ),
                 None => "there is no base price, and so no bound".to_owned(),
             },
-            match offered {
+            match (client_amount, provider_amount) {
                 (Some(_), Some(_)) => format!("the amount {} is the mean of the two", self.amount),
                 _ => format!("the amount {} is what was offered", self.amount),
             },
@@ -359,19 +360,19 @@ impl Document {
     }
 }
 
-fn same_text(what: &str, stored: &str, rebuilt: &str) -> Result<(), String> {
+fn same_text(label: &str, stored: &str, rebuilt: &str) -> Result<(), String> {
     if stored == rebuilt {
         Ok(())
     } else {
         Err(format!(
-            "{what}: the signed statement does not match the agreement's fields"
+            "{label}: the signed statement does not match the agreement's fields"
         ))
     }
 }
 
-fn signed(what: &str, key: &PublicKey, text: &str, signature: &str) -> Result<(), String> {
+fn signed(label: &str, key: &PublicKey, text: &str, signature: &str) -> Result<(), String> {
     key.verify(text, signature)
-        .map_err(|_| format!("{what}: the signature does not match"))
+        .map_err(|_| format!("{label}: the signature does not match"))
 }
 
 /// Parses an agreement, bare or in the `data` field of an API response.
@@ -380,13 +381,13 @@ pub fn read(text: &str) -> Result<Document, Broken> {
     struct Envelope {
         data: Document,
     }
-    let broken =
+    let to_error =
         |error: serde_json::Error| Broken(format!("the data is not an agreement: {error}"));
-    let fields: BTreeMap<String, Json> = serde_json::from_str(text).map_err(broken)?;
+    let fields: BTreeMap<String, Json> = serde_json::from_str(text).map_err(to_error)?;
     if fields.contains_key("data") {
         return serde_json::from_str::<Envelope>(text)
             .map(|envelope| envelope.data)
-            .map_err(broken);
+            .map_err(to_error);
     }
-    serde_json::from_str(text).map_err(broken)
+    serde_json::from_str(text).map_err(to_error)
 }

@@ -1,9 +1,9 @@
 //! Opening a negotiation.
 //!
-//! Only the first proposal may be unsigned. Later, a missing signature is `invalid_signature` (or
-//! `no_public_key`, which is checked first). A signature covers the `session_id`, so the client may
-//! choose that id in advance. Chosen ids have no order, so lists use a separate server-generated
-//! one.
+//! Only the first offer may be unsigned. For a later offer, a missing signature is an
+//! `invalid_signature` error (or `no_public_key`, which is checked first). A signature covers the
+//! `session_id`, so the client may choose that id in advance. Ids that clients choose have no
+//! order, so lists are sorted by a separate id that the server generates.
 
 use super::{Negotiation, Party, Settings, Side, Status, check_amount, verify};
 use crate::agents::agent::check_other;
@@ -59,8 +59,8 @@ impl Opening {
     /// Opens the negotiation, with the first proposal as round 1.
     ///
     /// # Errors
-    /// Both sides are the same agent; invalid terms; `amount_exceeds_maximum`; for a signed
-    /// proposal, `no_public_key` and `invalid_signature`.
+    /// Fails if both sides are the same agent, the terms are invalid or the amount exceeds the
+    /// maximum. A signed first offer can also fail with `no_public_key` or `invalid_signature`.
     pub fn open(
         self,
         settings: &Settings,

@@ -1,4 +1,4 @@
-//! Negotiation requests, shared by REST and the channel.
+//! The request bodies for negotiations, which the REST API and the WebSocket topic share.
 
 use serde::Deserialize;
 
@@ -28,7 +28,7 @@ pub struct OpenRequest {
     /// A task that the caller is working on. It receives the event `muster:deal:<id>` whenever the other agent responds,
     /// and when the negotiation ends. If the task ends first, the negotiation is rejected.
     pub waiting_task_id: Option<TaskId>,
-    /// An unused UUID chosen by the caller. Required to sign the first proposal. The caller must be the signature covers
+    /// An unused UUID chosen by the caller. Required to sign the first proposal, because the signature covers
     /// it.
     pub session_id: Option<String>,
     /// Signature of the first proposal. An unsigned proposal counts as a round but cannot be accepted.
@@ -36,7 +36,8 @@ pub struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// The counterparty, if given. Fails if the two fields name different agents.
+    /// Returns the other agent, if the request names one. Fails if the two fields name different
+    /// agents.
     pub fn other(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
@@ -51,25 +52,36 @@ impl OpenRequest {
         }
     }
 
-    /// Whether `by` opened this negotiation with the same counterparty, task, terms and first proposal.
+    /// Returns whether this request repeats the request with which `by` opened `negotiation`. The
+    /// other agent, the task, the terms and the first offer must all match.
     #[must_use]
     pub fn is_opening_of(&self, negotiation: &Negotiation, by: AgentId) -> bool {
         let invited = negotiation.party(negotiation.opened_by.other()).agent;
         let terms = self.terms.clone().unwrap_or_else(Json::empty_object);
-        negotiation.offers.first().is_some_and(|first| {
-            (first.agent_id, first.amount, &first.signature) == (by, self.amount, &self.signature)
-        }) && self.task_id == negotiation.task
-            && self
-                .other()
-                .is_ok_and(|named| named.map_or(self.task_id.is_some(), |named| named == invited))
-            && Digest::of_field("terms", &terms)
-                .is_ok_and(|digest| digest == negotiation.terms_sha256)
+
+        let has_same_first_offer = negotiation.offers.first().is_some_and(|first| {
+            first.agent_id == by && first.amount == self.amount && first.signature == self.signature
+        });
+        let has_same_counterparty = || match self.other() {
+            Ok(Some(counterparty)) => counterparty == invited,
+            // The task determines the other agent.
+            Ok(None) => self.task_id.is_some(),
+            Err(_) => false,
+        };
+        let has_same_terms = || {
+            Digest::of_field("terms", &terms).is_ok_and(|digest| digest == negotiation.terms_sha256)
+        };
+
+        has_same_first_offer
+            && self.task_id == negotiation.task
+            && has_same_counterparty()
+            && has_same_terms()
     }
 
     /// The negotiation id, if the caller chose one.
     ///
     /// # Errors
-    /// It is not a canonical UUID, or is missing from a signed request.
+    /// Fails if the id is not a canonical UUID, or is missing from a signed request.
     pub fn chosen_id(&self) -> Result<Option<NegotiationId>, Refusal> {
         let refuse = |message| Refusal::field(ErrorCode::InvalidPayload, "session_id", message);
         match &self.session_id {

@@ -1,4 +1,8 @@
-//! The payment channel state machine: acceptance, transfers, disputes and timeouts.
+//! The state machine of a payment channel, in which two agents move deposited money between their
+//! sides. This file handles acceptance, transfers, disputes and timeouts.
+//!
+//! A transfer takes two commands. The payer signs and *proposes* it, and the payee countersigns and
+//! *acknowledges* it. Each transfer has a *nonce*, which is its sequence number in the channel.
 
 mod closing;
 
@@ -17,10 +21,10 @@ use crate::money::ledger::{Entry, Side};
 use crate::signing::PublicKey;
 use crate::wire::topic::event;
 
-/// What a party does.
+/// An action of one of the channel's two agents.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// The other side accepts, with this key.
+    /// The invited agent accepts the channel. The value is that agent's public key.
     Accept(Option<PublicKey>),
     /// Before acceptance: the opener withdraws the channel, or the other side declines it.
     Cancel,
@@ -58,7 +62,8 @@ pub struct Notification {
     pub payload: Json,
 }
 
-/// Relays one side's event to the other under the same name.
+/// Builds a notification that relays one agent's request to the other agent, under the request's
+/// own event name.
 fn passed_on(by: Side, event: &'static str, payload: &Json) -> Notification {
     Notification {
         to: Audience::Only(by.other()),
@@ -71,9 +76,9 @@ fn passed_on(by: Side, event: &'static str, payload: &Json) -> Notification {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub after: Channel,
-    /// The ledger entry to post with it.
+    /// The ledger entry to store in the same transaction.
     pub entry: Option<Entry>,
-    /// The receipt of the transfer that it executes.
+    /// The receipt of the transfer that the change executes, if any.
     pub receipt: Option<Receipt>,
     /// Events to publish, in order.
     pub told: Vec<Notification>,
@@ -88,6 +93,7 @@ pub struct Periods {
     pub notice_ms: i64,
 }
 
+/// The change to store, if any, and the reply to the caller.
 type Applied = Result<(Option<Step>, Json), Refusal>;
 
 impl Channel {
@@ -98,15 +104,15 @@ impl Channel {
         now: Timestamp,
         periods: Periods,
     ) -> (Option<Step>, Result<Json, Refusal>) {
-        let due = self.due(now);
-        let current = due.as_ref().map_or(self, |step| &step.after);
+        let timeout_change = self.due(now);
+        let current = timeout_change.as_ref().map_or(self, |step| &step.after);
         match current.apply(command, now, periods) {
-            Ok((step, answer)) => (joined(due, step), Ok(answer)),
-            Err(refusal) => (due, Err(refusal)),
+            Ok((step, reply)) => (joined(timeout_change, step), Ok(reply)),
+            Err(refusal) => (timeout_change, Err(refusal)),
         }
     }
 
-    /// The step for an elapsed timeout, if any.
+    /// Returns the change that an elapsed timeout causes, if any.
     fn due(&self, now: Timestamp) -> Option<Step> {
         if self.due_at().is_none_or(|due_at| now < due_at) {
             return None;
@@ -188,7 +194,7 @@ impl Channel {
 
         let entry = self.accounts().deposit(Side::B, self.deposit_b, now);
         let payload = channel_payload(&after);
-        let told = vec![Notification {
+        let notifications = vec![Notification {
             to: Audience::Both,
             event: event::CHANNEL_OPENED,
             payload: payload.clone(),
@@ -199,7 +205,7 @@ impl Channel {
                 after,
                 entry,
                 receipt: None,
-                told,
+                told: notifications,
             }),
             payload,
         ))
@@ -211,8 +217,8 @@ impl Channel {
             ChannelStatus::Cancelled => Ok((None, channel_payload(self))),
             ChannelStatus::Pending => {
                 let step = self.given_back(ChannelStatus::Cancelled, now);
-                let answer = channel_payload(&step.after);
-                Ok((Some(step), answer))
+                let reply = channel_payload(&step.after);
+                Ok((Some(step), reply))
             }
             other => Err(Refusal::wrong_status(
                 ErrorCode::ChannelNotOpen,
@@ -229,8 +235,8 @@ impl Channel {
         periods: Periods,
     ) -> Applied {
         self.check_open()?;
-        if let Some(answer) = self.proposed_before(from, transfer)? {
-            return Ok((None, answer));
+        if let Some(reply) = self.proposed_before(from, transfer)? {
+            return Ok((None, reply));
         }
 
         if let Some(at) = self.closes_at() {
@@ -259,30 +265,34 @@ impl Channel {
             ));
         }
 
-        let short =
+        let insufficient_balance =
             || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
 
         // Check everything that could fail the acknowledgement now, before the payee signs.
-        let (statement, _) = self.statements(from, *amount, *nonce).ok_or_else(short)?;
+        let (statement, _) = self
+            .statements(from, *amount, *nonce)
+            .ok_or_else(insufficient_balance)?;
         self.verify(from, &statement, signature)?;
         let lapses_at = now.plus_ms(periods.proposal_ms);
         let payer = self.agent(from);
         let payee = self.agent(from.other());
-        let balances = self.balances_after(from, *amount).ok_or_else(short)?;
+        let balances = self
+            .balances_after(from, *amount)
+            .ok_or_else(insufficient_balance)?;
         let payload = Json::of(&json!({
             "channel_id": self.id, "nonce": nonce, "amount": amount, "from": payer, "to": payee,
             "balance_a": balances.0, "balance_b": balances.1, "signature": signature,
             "statement": statement, "lapses_at": lapses_at,
         }));
 
-        let passed_on = passed_on(from, event::PROPOSE_TRANSFER, &payload);
-        let told = Notification {
+        let relayed = passed_on(from, event::PROPOSE_TRANSFER, &payload);
+        let proposed = Notification {
             to: Audience::Only(from.other()),
             event: event::TRANSFER_PROPOSED,
             payload,
         };
 
-        let answer = json!({ "nonce": nonce, "lapses_at": lapses_at });
+        let reply = json!({ "nonce": nonce, "lapses_at": lapses_at });
         let pending = Proposal {
             nonce: *nonce,
             amount: *amount,
@@ -303,14 +313,15 @@ impl Channel {
                 after,
                 entry: None,
                 receipt: None,
-                told: vec![told, passed_on],
+                told: vec![proposed, relayed],
             }),
-            Json::of(&answer),
+            Json::of(&reply),
         ))
     }
 
-    /// The reply to a retry of an accepted proposal. Rejecting it would make the sender sign the
-    /// next nonce and pay twice. A burnt proposal moved no money and is rejected like any old
+    /// Returns the reply if the request repeats a proposal that is pending or was the last to be
+    /// executed. An error would make the payer sign the next nonce and pay twice. A proposal that
+    /// was rejected or has expired moved no money, so a repeat of it fails like any other old
     /// nonce.
     fn proposed_before(
         &self,
@@ -327,11 +338,11 @@ impl Channel {
         let payer = self.agent(from);
         let key = transfer.key_hash(payer);
 
-        // Two payments of one amount from the same state have the same signature, so only their
-        // keys tell them apart.
-        let is_same = |of: (u64, Amount, AgentId), statement: &str| {
+        // Two payments of the same amount from the same state have the same signature. If the
+        // request has an idempotency key, only the key can therefore identify a repeat.
+        let is_same = |earlier: (u64, Amount, AgentId), statement: &str| {
             key.is_none()
-                && of == (*nonce, *amount, payer)
+                && earlier == (*nonce, *amount, payer)
                 && self.verify(from, statement, signature).is_ok()
         };
         if let Some(pending) = &self.pending
@@ -342,8 +353,8 @@ impl Channel {
                 ))
         {
             check_same_amount(pending.amount, transfer)?;
-            let answer = json!({ "nonce": pending.nonce, "lapses_at": pending.lapses_at, "duplicate": true });
-            return Ok(Some(Json::of(&answer)));
+            let reply = json!({ "nonce": pending.nonce, "lapses_at": pending.lapses_at, "duplicate": true });
+            return Ok(Some(Json::of(&reply)));
         }
 
         let last = self.last.as_ref().filter(|last| {
@@ -364,11 +375,12 @@ impl Channel {
             ..
         } = transfer;
 
-        if let Some(answer) = self.acknowledged_before(by, transfer)? {
-            return Ok((None, answer));
+        if let Some(reply) = self.acknowledged_before(by, transfer)? {
+            return Ok((None, reply));
         }
         if *nonce <= self.nonce {
-            // Executed with other content, rejected, or lapsed.
+            // The nonce belongs to a transfer that was executed with other content, was rejected or
+            // has expired.
             return Err(Refusal::new(ErrorCode::InvalidNonce).with("expected", &(self.nonce + 1)));
         }
         let Some(pending) = &self.pending else {
@@ -384,11 +396,15 @@ impl Channel {
         }
 
         let from = by.other();
-        let none =
+        let insufficient_balance =
             || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
-        let (_, ack_statement) = self.statements(from, *amount, *nonce).ok_or_else(none)?;
+        let (_, ack_statement) = self
+            .statements(from, *amount, *nonce)
+            .ok_or_else(insufficient_balance)?;
         self.verify(by, &ack_statement, signature)?;
-        let (balance_a, balance_b) = self.balances_after(from, *amount).ok_or_else(none)?;
+        let (balance_a, balance_b) = self
+            .balances_after(from, *amount)
+            .ok_or_else(insufficient_balance)?;
         let payer = self.agent(from);
         let payee = self.agent(by);
         let entry = self.accounts().transfer(from, *amount, *nonce, now);
@@ -418,20 +434,20 @@ impl Channel {
             ..self.changed(now)
         };
 
-        let told = vec![Notification {
+        let notifications = vec![Notification {
             to: Audience::Both,
             event: event::TRANSFER_COMPLETE,
             payload,
         }];
-        let answer = json!({ "nonce": nonce, "balance_a": balance_a, "balance_b": balance_b });
+        let reply = json!({ "nonce": nonce, "balance_a": balance_a, "balance_b": balance_b });
         Ok((
             Some(Step {
                 after,
                 entry: Some(entry),
                 receipt,
-                told,
+                told: notifications,
             }),
-            Json::of(&answer),
+            Json::of(&reply),
         ))
     }
 
@@ -468,14 +484,14 @@ impl Channel {
             self.check_nonce(nonce, pending.nonce)?;
         }
 
-        let answer = Json::of(&json!({ "nonce": pending.nonce }));
+        let reply = Json::of(&json!({ "nonce": pending.nonce }));
         let mut step = self.burnt(Some(self.agent(by)), rejection.reason.as_deref(), now);
-        let told = step
+        let relayed = step
             .told
             .first()
-            .map(|told| passed_on(by, event::REJECT_TRANSFER, &told.payload));
-        step.told.extend(told);
-        Ok((Some(step), answer))
+            .map(|rejected| passed_on(by, event::REJECT_TRANSFER, &rejected.payload));
+        step.told.extend(relayed);
+        Ok((Some(step), reply))
     }
 
     /// Discards the pending transfer and consumes its nonce.
@@ -493,7 +509,7 @@ impl Channel {
         let payload = Json::of(
             &json!({ "channel_id": self.id, "nonce": nonce, "reason": reason, "agent_id": by }),
         );
-        let told = vec![Notification {
+        let notifications = vec![Notification {
             to: Audience::Both,
             event: event::TRANSFER_REJECTED,
             payload,
@@ -503,20 +519,20 @@ impl Channel {
             after,
             entry: None,
             receipt: None,
-            told,
+            told: notifications,
         }
     }
 
-    fn object(&self, by: Side, objection: &Objection, now: Timestamp) -> Applied {
+    fn object(&self, by: Side, request: &Objection, now: Timestamp) -> Applied {
         let agent_id = self.agent(by);
-        // A channel is disputed only once, so the content identifies the request and its key need
-        // not be stored.
+        // A channel is disputed only once, so the content identifies a repeated request. The
+        // idempotency key does not need to be stored.
         let is_same = |first: &Dispute| {
             first.agent_id == agent_id
-                && first.reason == objection.reason
-                && first.evidence == objection.evidence
+                && first.reason == request.reason
+                && first.evidence == request.evidence
         };
-        if objection.key.is_some() && self.dispute.as_ref().is_some_and(is_same) {
+        if request.key.is_some() && self.dispute.as_ref().is_some_and(is_same) {
             return Ok((
                 None,
                 Json::of(&json!({ "status": self.status, "duplicate": true })),
@@ -531,7 +547,7 @@ impl Channel {
         let current = cancelled.as_ref().map_or(self, |step| &step.after);
         let Objection {
             reason, evidence, ..
-        } = objection.clone();
+        } = request.clone();
         #[derive(Serialize)]
         struct Opened<'a> {
             channel_id: crate::base::ids::PaymentChannelId,
@@ -543,7 +559,8 @@ impl Channel {
             balance_b: Amount,
         }
 
-        // Serialised directly, without a JSON tree, so that evidence is passed on as it came.
+        // The payload is serialized from a struct, because `json!` would parse and re-encode the
+        // evidence.
         let payload = Json::of(&Opened {
             channel_id: self.id,
             agent_id,
@@ -566,24 +583,24 @@ impl Channel {
             ..current.changed(now)
         };
 
-        let passed_on = passed_on(by, event::DISPUTE, &payload);
-        let told = vec![
+        let relayed = passed_on(by, event::DISPUTE, &payload);
+        let notifications = vec![
             Notification {
                 to: Audience::Both,
                 event: event::DISPUTE_OPENED,
                 payload,
             },
-            passed_on,
+            relayed,
         ];
 
         let step = Step {
             after,
             entry: None,
             receipt: None,
-            told,
+            told: notifications,
         };
-        let answer = json!({ "status": ChannelStatus::Disputed });
-        Ok((joined(cancelled, Some(step)), Json::of(&answer)))
+        let reply = json!({ "status": ChannelStatus::Disputed });
+        Ok((joined(cancelled, Some(step)), Json::of(&reply)))
     }
 
     fn check_nonce(&self, nonce: u64, expected: u64) -> Result<(), Refusal> {
@@ -612,12 +629,12 @@ pub fn channel_payload(channel: &Channel) -> Json {
     })
 }
 
-/// Merges two consecutive steps.
+/// Merges two consecutive changes into one.
 fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
     match (first, second) {
         (Some(first), Some(second)) => {
-            let told = first.told.into_iter().chain(second.told).collect();
-            // The two steps are stored as one change, so they take one version.
+            let notifications = first.told.into_iter().chain(second.told).collect();
+            // The two changes are stored in one write, so the version increases only once.
             let after = Channel {
                 version: first.after.version,
                 ..second.after
@@ -627,7 +644,7 @@ fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
                 after,
                 entry: first.entry.or(second.entry),
                 receipt: second.receipt,
-                told,
+                told: notifications,
             })
         }
         (first, second) => first.or(second),

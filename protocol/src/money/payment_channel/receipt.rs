@@ -1,5 +1,5 @@
-//! What the store keeps of each executed transfer, so that a repeated request is recognised however
-//! many have followed it.
+//! Receipts of payment channel transfers. The store saves a receipt for each executed transfer, so
+//! that a repeated request is recognised even after later transfers.
 
 use serde_json::json;
 
@@ -25,14 +25,14 @@ pub struct Receipt {
     pub at: Timestamp,
 }
 
-/// How a receipt is found.
+/// The key by which a receipt is looked up.
 #[derive(Clone, Copy, Debug)]
 pub enum ReceiptQuery {
     Nonce(u64),
     Key([u8; 16]),
 }
 
-/// Identifies a signed request among those with the same nonce.
+/// Hashes a signed request, to distinguish it from other requests with the same nonce.
 #[must_use]
 pub fn fingerprint(sender: AgentId, amount: Amount, signature: &str) -> [u8; 16] {
     id_of(&[
@@ -42,7 +42,7 @@ pub fn fingerprint(sender: AgentId, amount: Amount, signature: &str) -> [u8; 16]
     ])
 }
 
-/// Refuses a proposal whose key was first used for another amount.
+/// Rejects a proposal whose idempotency key was first used with a different amount.
 pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), Refusal> {
     if first == repeat.amount {
         return Ok(());
@@ -78,8 +78,8 @@ impl Receipt {
     /// The reply to a repeat of the transfer, with the channel's current balances.
     #[must_use]
     pub fn reply(&self, channel: &Channel) -> Json {
-        // First-release clients read `lapses_at`. After its execution a transfer can no longer be
-        // acknowledged.
+        // Clients of the first release expect `lapses_at`. The reply gives the execution time,
+        // after which the transfer could no longer be acknowledged.
         Json::of(&json!({
             "nonce": self.nonce, "lapses_at": self.at, "balance_a": channel.balance_a, "balance_b": channel.balance_b,
             "duplicate": true,

@@ -28,10 +28,12 @@ pub struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// Builds the channel and the ledger entry that holds the opener's deposit, if any.
+    /// Builds the channel, and the ledger entry that moves the opener's deposit into it if there is
+    /// a deposit.
     ///
     /// # Errors
-    /// The opener has no key or names itself, or the total deposit is zero or overflows.
+    /// Fails if the opener has no public key or is its own counterparty, or if the total deposit is
+    /// zero or overflows.
     pub fn open(
         &self,
         id: PaymentChannelId,
@@ -82,20 +84,20 @@ impl OpenRequest {
     }
 }
 
-/// A transfer as one of its signers sends it: `propose_transfer` and `acknowledge_transfer`.
+/// The payload of `propose_transfer` and `acknowledge_transfer`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct SignedTransfer {
     pub amount: Amount,
-    /// One above the channel's last nonce.
+    /// The transfer's sequence number, which is the channel's last nonce plus one.
     pub nonce: u64,
-    /// Over the sender's statement from [`Channel::statements`].
+    /// The signature of the sender's text from [`Channel::statements`].
     pub signature: String,
     /// The idempotency key of a proposal. A payer pays once for each key, whatever the nonce.
     pub key: Option<String>,
 }
 
 impl SignedTransfer {
-    /// What the store keeps of the key.
+    /// Hashes the payer and the idempotency key. Only this hash is stored.
     #[must_use]
     pub fn key_hash(&self, payer: AgentId) -> Option<[u8; 16]> {
         self.key
@@ -104,7 +106,7 @@ impl SignedTransfer {
     }
 }
 
-/// `reject_transfer`
+/// The payload of `reject_transfer`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Rejection {
     pub reason: Option<String>,
@@ -112,7 +114,7 @@ pub struct Rejection {
     pub nonce: Option<u64>,
 }
 
-/// `dispute`
+/// The payload of `dispute`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Objection {
     pub reason: String,
@@ -122,7 +124,7 @@ pub struct Objection {
     pub key: Option<String>,
 }
 
-/// `close`
+/// The payload of `close`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct CloseRequest {
     /// The payout to the agent that opened the channel.
@@ -131,7 +133,7 @@ pub struct CloseRequest {
     pub final_balance_b: Amount,
     /// The opener's signature over the closing statement.
     pub signature_a: Option<String>,
-    /// The other's, over the same bytes.
+    /// The other agent's signature over the same statement.
     pub signature_b: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Views of figures: sums, time series, revenue and the heatmap.
+//! The API views of the analytics counters: totals, time series, revenue and the heatmap.
 //!
 //! A series that would exceed `POINTS_MAX` uses a coarser interval and reports which, so the period
 //! is never truncated.
@@ -31,7 +31,7 @@ pub struct MetricsView {
     pub revenue: Option<Amount>,
 }
 
-/// Figures by interval start, oldest first.
+/// The counters of each interval, with the interval's start time, oldest first.
 pub type Rows = [(Timestamp, Figures)];
 
 /// The reported start. For [`Period::All`] it is the first row's time, or `to` if there are none.
@@ -45,7 +45,7 @@ fn first(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> Timesta
 /// Sums up a period.
 #[must_use]
 pub fn metrics(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> MetricsView {
-    let total = sum(rows.iter().map(|(_, figures)| figures));
+    let total = sum(rows.iter().map(|(_, counters)| counters));
     MetricsView {
         period,
         from: first(period, from, to, rows),
@@ -69,8 +69,8 @@ pub const POINTS_MAX: usize = 1_000;
 /// The requested interval, coarsened until the period fits in [`POINTS_MAX`] points and within the interval's
 /// retention.
 #[must_use]
-pub fn shown_interval(period: Period, asked: Option<Interval>, now: Timestamp) -> Interval {
-    let mut interval = asked.unwrap_or(match period {
+pub fn shown_interval(period: Period, requested: Option<Interval>, now: Timestamp) -> Interval {
+    let mut interval = requested.unwrap_or(match period {
         Period::Hour => Interval::Minute,
         Period::Day | Period::Week => Interval::Hour,
         Period::Month | Period::Quarter | Period::All => Interval::Day,
@@ -81,7 +81,11 @@ pub fn shown_interval(period: Period, asked: Option<Interval>, now: Timestamp) -
         let points = usize::try_from(length / interval.ms())
             .unwrap_or(usize::MAX)
             .saturating_add(1);
-        if points <= POINTS_MAX && interval.kept_ms().is_none_or(|kept| length <= kept) {
+        if points <= POINTS_MAX
+            && interval
+                .kept_ms()
+                .is_none_or(|retention_ms| length <= retention_ms)
+        {
             break;
         }
         interval = interval.coarser();
@@ -110,25 +114,25 @@ pub fn time_series(
     to: Timestamp,
     rows: &Rows,
 ) -> Vec<Point> {
-    let reach = interval
+    let span_max_ms = interval
         .ms()
         .saturating_mul(i64::try_from(POINTS_MAX).unwrap_or(i64::MAX) - 1);
     let last = interval.floor(to);
     let begin = interval
         .floor(first(period, from, to, rows))
-        .max(last.plus_ms(-reach));
+        .max(last.plus_ms(-span_max_ms));
     let mut rows = rows.iter().skip_while(|(at, _)| *at < begin).peekable();
     let mut points = Vec::new();
     let mut at = begin;
 
     while at <= last && points.len() < POINTS_MAX {
-        let mut figures = Figures::default();
+        let mut counters = Figures::default();
         while let Some((_, row)) = rows.next_if(|(row, _)| *row < at.plus_ms(interval.ms())) {
-            figures.add(row);
+            counters.add(row);
         }
         points.push(Point {
             t: at,
-            v: metric.value(&figures),
+            v: metric.value(&counters),
         });
         at = at.plus_ms(interval.ms());
     }
@@ -172,22 +176,22 @@ pub struct CapabilityRevenue {
 #[must_use]
 pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)>) -> RevenueView {
     let mut days: Vec<(Timestamp, u64)> = Vec::new();
-    for (at, figures) in rows.iter().filter(|(_, figures)| figures.revenue > 0) {
+    for (at, counters) in rows.iter().filter(|(_, counters)| counters.revenue > 0) {
         let day = Interval::Day.floor(*at);
         match days.last_mut() {
-            Some((last, sum)) if *last == day => *sum = sum.saturating_add(figures.revenue),
-            _ => days.push((day, figures.revenue)),
+            Some((last, sum)) if *last == day => *sum = sum.saturating_add(counters.revenue),
+            _ => days.push((day, counters.revenue)),
         }
     }
 
     let mut by_capability: Vec<_> = by_capability
         .into_iter()
-        .filter(|(_, figures)| figures.revenue > 0)
+        .filter(|(_, counters)| counters.revenue > 0)
         .collect();
     by_capability.sort_by(|(a, x), (b, y)| y.revenue.cmp(&x.revenue).then_with(|| a.cmp(b)));
     RevenueView {
         period,
-        total: amount(sum(rows.iter().map(|(_, figures)| figures)).revenue),
+        total: amount(sum(rows.iter().map(|(_, counters)| counters)).revenue),
         currency: CURRENCY,
         by_day: days
             .into_iter()
@@ -203,9 +207,9 @@ pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)
             .collect(),
         by_capability: by_capability
             .into_iter()
-            .map(|(capability, figures)| CapabilityRevenue {
+            .map(|(capability, counters)| CapabilityRevenue {
                 capability,
-                amount: amount(figures.revenue),
+                amount: amount(counters.revenue),
             })
             .collect(),
     }
@@ -231,12 +235,12 @@ pub struct HeatmapView {
 #[must_use]
 pub fn heatmap(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> HeatmapView {
     let mut counts = vec![vec![0_u64; 24]; 7];
-    for (at, figures) in rows {
+    for (at, counters) in rows {
         // 1970-01-01 was a Thursday.
         let day = usize::try_from((at.unix_ms() / DAY_MS + 3) % 7).unwrap_or(0);
         let hour = usize::try_from(at.unix_ms() % DAY_MS / HOUR_MS).unwrap_or(0);
         if let Some(count) = counts.get_mut(day).and_then(|row| row.get_mut(hour)) {
-            *count = count.saturating_add(figures.tasks_created);
+            *count = count.saturating_add(counters.tasks_created);
         }
     }
 

@@ -1,5 +1,8 @@
-//! The ways in which a payment channel ends: closed by both sides or by one, resolved by the
-//! operator, or never accepted.
+//! Ends a payment channel and pays out its funds.
+//!
+//! A close that both agents have signed takes effect at once. A close that only one agent has
+//! signed starts a notice period, during which the other agent can sign or dispute. A channel also
+//! ends when the operator resolves a dispute, or if it is never accepted.
 
 use serde_json::json;
 
@@ -22,13 +25,14 @@ impl Channel {
         now: Timestamp,
         periods: Periods,
     ) -> Applied {
-        let paid = (request.final_balance_a, request.final_balance_b);
-        let keeps_balances = paid == (self.balance_a, self.balance_b);
+        let payouts = (request.final_balance_a, request.final_balance_b);
+        let matches_balances = payouts == (self.balance_a, self.balance_b);
         let is_closed_by_party = self
             .closing
             .as_ref()
             .is_some_and(|closing| closing.statement.is_some());
-        if is_closed_by_party && keeps_balances && self.signed_closing(by, request, now).is_ok() {
+        // A repeat of the request that closed the channel succeeds again.
+        if is_closed_by_party && matches_balances && self.signed_closing(by, request, now).is_ok() {
             return Ok((None, self.close_reply()));
         }
 
@@ -37,10 +41,10 @@ impl Channel {
             return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
         }
 
-        self.check_total(paid)?;
+        self.check_total(payouts)?;
         let mut closing = self.signed_closing(by, request, now)?;
         if !request.has_both_signatures() {
-            if !keeps_balances {
+            if !matches_balances {
                 let message = "does not match how the payment channel's funds are currently split. To close the channel \
                  with a different split, include the signatures of both agents";
                 let refusal = Refusal::field(ErrorCode::AmountMismatch, "final_balance_a", message);
@@ -58,7 +62,8 @@ impl Channel {
                 ));
             };
 
-            // No transfer follows a notice, so both signatures are over the same statement.
+            // No transfer is possible during the notice period, so both agents have signed the same
+            // statement.
             closing.signature_a = closing.signature_a.or(notice.signature_a);
             closing.signature_b = closing.signature_b.or(notice.signature_b);
             if closing.signature_a.is_none() || closing.signature_b.is_none() {
@@ -66,12 +71,13 @@ impl Channel {
             }
         }
 
-        let step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
-        let answer = step.after.close_reply();
-        Ok((Some(step), answer))
+        let step = self.paid_out(ChannelStatus::Closed, payouts, Some(closing), now);
+        let reply = step.after.close_reply();
+        Ok((Some(step), reply))
     }
 
-    /// Verifies the request's signatures. Only that of the sender's counterparty may be missing.
+    /// Verifies the request's signatures. The sender's own signature is required, and the other
+    /// agent's is optional.
     fn signed_closing(
         &self,
         by: Side,
@@ -118,7 +124,7 @@ impl Channel {
             "channel_id": self.id, "agent_id": self.agent(by), "closes_at": notice.at, "nonce": self.nonce,
             "balance_a": self.balance_a, "balance_b": self.balance_b,
         }));
-        let told = vec![Notification {
+        let notifications = vec![Notification {
             to: Audience::Both,
             event: event::CHANNEL_CLOSING,
             payload,
@@ -128,15 +134,15 @@ impl Channel {
             notice: Some(notice),
             ..self.changed(now)
         };
-        let answer = after.close_reply();
+        let reply = after.close_reply();
         (
             Some(Step {
                 after,
                 entry: None,
                 receipt: None,
-                told,
+                told: notifications,
             }),
-            answer,
+            reply,
         )
     }
 
@@ -160,22 +166,22 @@ impl Channel {
             ));
         }
 
-        let rest = |given: Amount| {
-            let rest = self
+        let remainder = |given: Amount| {
+            let remainder = self
                 .total()
                 .checked_sub(given.micros())
                 .and_then(Amount::from_micros);
-            rest.ok_or_else(|| self.wrong_total())
+            remainder.ok_or_else(|| self.wrong_total())
         };
 
-        let paid = match (resolution.balance_a, resolution.balance_b) {
-            // Balances change by transfers that both have signed, and by nothing else.
+        let payouts = match (resolution.balance_a, resolution.balance_b) {
+            // By default, use the current balances, to which both agents have agreed.
             (None, None) => (self.balance_a, self.balance_b),
-            (Some(a), None) => (a, rest(a)?),
-            (None, Some(b)) => (rest(b)?, b),
+            (Some(a), None) => (a, remainder(a)?),
+            (None, Some(b)) => (remainder(b)?, b),
             (Some(a), Some(b)) => (a, b),
         };
-        self.check_total(paid)?;
+        self.check_total(payouts)?;
 
         let closing = Closing {
             statement: None,
@@ -183,10 +189,10 @@ impl Channel {
             signature_b: None,
             at: now,
         };
-        let mut step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
+        let mut step = self.paid_out(ChannelStatus::Closed, payouts, Some(closing), now);
         step.after.resolved_with = resolution.key;
-        let answer = channel_payload(&step.after);
-        Ok((Some(step), answer))
+        let reply = channel_payload(&step.after);
+        Ok((Some(step), reply))
     }
 
     /// Refunds the opener of a channel that was never accepted.
@@ -198,28 +204,28 @@ impl Channel {
     pub(super) fn paid_out(
         &self,
         status: ChannelStatus,
-        paid: (Amount, Amount),
+        payouts: (Amount, Amount),
         closing: Option<Closing>,
         now: Timestamp,
     ) -> Step {
         let entry = self
             .accounts()
-            .payout((self.balance_a, self.balance_b), paid, now);
+            .payout((self.balance_a, self.balance_b), payouts, now);
         let by_operator = closing
             .as_ref()
             .is_some_and(|closing| closing.statement.is_none());
         let after = Self {
             status,
-            balance_a: paid.0,
-            balance_b: paid.1,
+            balance_a: payouts.0,
+            balance_b: payouts.1,
             closing,
             notice: None,
             ..self.changed(now)
         };
 
         let payload = Json::of(&json!({
-            "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": paid.0,
-            "balance_b": paid.1, "resolved": by_operator,
+            "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": payouts.0,
+            "balance_b": payouts.1, "resolved": by_operator,
         }));
         Step {
             after,
@@ -233,8 +239,8 @@ impl Channel {
         }
     }
 
-    fn check_total(&self, paid: (Amount, Amount)) -> Result<(), Refusal> {
-        let sum = paid.0.micros().checked_add(paid.1.micros());
+    fn check_total(&self, payouts: (Amount, Amount)) -> Result<(), Refusal> {
+        let sum = payouts.0.micros().checked_add(payouts.1.micros());
         if sum == Some(self.total()) {
             Ok(())
         } else {
