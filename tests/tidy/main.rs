@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests read the environment")]
 
 mod circles;
+mod json_searches;
 mod references;
 
 use std::collections::{BTreeMap, BTreeSet};

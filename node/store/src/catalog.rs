@@ -1,32 +1,75 @@
-//! Every table, with how it is erased and copied.
+//! The only list of the store's tables. It says how each is erased, and how its rows count towards
+//! a storage quota. Retention, erasure, the count of stored bytes and `muster store copy` read it.
+//!
 //! A test fails for a table that is missing here or in `docs/reference/tables.md`.
 
 #[cfg(test)]
 mod tests;
 
+use self::Counted::{ByOwnQuery, NotCounted, PerAgent, PerApp, PerTask, PerTaskWithChunks};
 use self::Erased::{ByOwnCode, Never, WithAccount, WithTask};
+use self::OnConversationErasure::{Clear, Delete, Keep, Special};
 
 pub struct Table {
     pub name: &'static str,
     pub erased: &'static [Erased],
+    pub counted: Counted,
 }
 
-/// Conditions take a list of ids as `?1`.
+/// When a table's rows are deleted. Conditions take a list of ids as `?1`.
 pub enum Erased {
-    /// The rows that belong to these tasks.
-    WithTask(&'static str),
-    /// The table's key, and the rows that belong to these agents and users.
+    /// The condition for the rows that belong to these tasks, and what happens to those rows when
+    /// only the tasks' conversation is erased.
+    WithTask(&'static str, OnConversationErasure),
+    /// The table's key, and the condition for the rows that belong to these agents and users.
     WithAccount(&'static str, &'static str),
+    /// The table's own module deletes the rows.
     ByOwnCode,
     /// The table holds nothing that a user wrote.
     Never,
 }
 
-const fn table(name: &'static str, erased: &'static [Erased]) -> Table {
-    Table { name, erased }
+/// What happens to a task's rows when its conversation is erased. The task loses its content, but
+/// the task itself stays, because the ledger refers to it.
+pub enum OnConversationErasure {
+    Delete,
+    /// Sets this column to NULL, and keeps the rows.
+    Clear(&'static str),
+    /// The rows contain nothing of the conversation's content.
+    Keep,
+    /// The erasure of a conversation has its own code for this table.
+    Special,
 }
 
-const OF_TASK: Erased = WithTask("task = ANY(?1)");
+/// How a table's rows count towards their owner's stored bytes. Each row that is counted by its
+/// columns also adds a fixed number of bytes.
+pub enum Counted {
+    /// These columns count for the task in the column `task`.
+    PerTask(&'static [&'static str]),
+    /// Like [`PerTask`], for a table that has rows only while `tasks.has_chunks` is set.
+    PerTaskWithChunks(&'static [&'static str]),
+    /// The column with an agent's id, and the columns that count for that agent.
+    PerAgent(&'static str, &'static [&'static str]),
+    /// The column with an app's id, and the columns that count for that app.
+    PerApp(&'static str, &'static [&'static str]),
+    /// The count of stored bytes has its own query for this table.
+    ByOwnQuery,
+    NotCounted,
+}
+
+const fn table(name: &'static str, erased: &'static [Erased], counted: Counted) -> Table {
+    Table {
+        name,
+        erased,
+        counted,
+    }
+}
+
+/// The rule for a table that has its task's id in the column `task`.
+const fn of_task(on_conversation_erasure: OnConversationErasure) -> Erased {
+    WithTask("task = ANY(?1)", on_conversation_erasure)
+}
+
 const OF_AGENT: &str = "agent = ANY(?1)";
 const OF_OWNER: &str = "owner = ANY(?1)";
 const OF_PARTY: &str = "client = ANY(?1) OR provider = ANY(?1)";
@@ -43,122 +86,137 @@ pub const FIGURES: &str = "figures";
 /// and erasure in reverse.
 #[rustfmt::skip]
 pub const TABLES: &[Table] = &[
-    table("meta", &[Never]),
-    table("row_counts", &[Never]),
-    table("erasures", &[ByOwnCode]),
-    table("users", &[ByOwnCode]),
-    table("storage_usage", &[WithAccount("owner", OF_OWNER)]),
-    table("agents", &[ByOwnCode]),
-    table("credentials", &[ByOwnCode]),
-    table("agent_capabilities", &[WithAccount("capability, agent", OF_AGENT)]),
-    table("input_schemas", &[WithAccount("agent, folded", OF_AGENT)]),
-    table("former_public_keys", &[WithAccount("agent, replaced_at", OF_AGENT)]),
-    table("pending_outcomes", &[WithAccount("agent", OF_AGENT)]),
-    table("blocks", &[WithAccount("agent, other", "agent = ANY(?1) OR other = ANY(?1)")]),
-    table("heard", &[WithAccount("reader, node", "reader = ANY(?1)")]),
+    table("meta", &[Never], NotCounted),
+    table("row_counts", &[Never], NotCounted),
+    table("erasures", &[ByOwnCode], NotCounted),
+    table("users", &[ByOwnCode], NotCounted),
+    table("storage_usage", &[WithAccount("owner", OF_OWNER)], NotCounted),
+    table("agents", &[ByOwnCode], ByOwnQuery),
+    table("credentials", &[ByOwnCode], NotCounted),
+    table("agent_capabilities", &[WithAccount("capability, agent", OF_AGENT)], NotCounted),
+    table("input_schemas", &[WithAccount("agent, folded", OF_AGENT)],
+        PerAgent("agent", &["document"])),
+    table("former_public_keys", &[WithAccount("agent, replaced_at", OF_AGENT)],
+        PerAgent("agent", &["public_key"])),
+    table("pending_outcomes", &[WithAccount("agent", OF_AGENT)], NotCounted),
+    table("blocks", &[WithAccount("agent, other", "agent = ANY(?1) OR other = ANY(?1)")],
+        NotCounted),
+    table("heard", &[WithAccount("reader, node", "reader = ANY(?1)")], NotCounted),
 
-    table("tasks", &[WithTask("id = ANY(?1)")]),
-    table("hirings", &[OF_TASK]),
-    table("handoffs", &[OF_TASK]),
-    table("task_tags", &[OF_TASK]),
-    table("retried_tasks", &[OF_TASK]),
-    table("retry_links", &[OF_TASK]),
-    table("task_usage", &[OF_TASK]),
-    table("budget_usage", &[OF_TASK]),
-    table("paid_budgets", &[OF_TASK]),
-    table("handled_messages", &[OF_TASK]),
-    table("deal_waits", &[OF_TASK]),
-    table("timeline", &[OF_TASK]),
-    table("notes", &[OF_TASK, WithAccount("task, id", "coalesce(from_agent, from_user) = ANY(?1)")]),
-    table("streams", &[OF_TASK]),
-    table("chunks", &[OF_TASK]),
-    table("stream_segments", &[OF_TASK]),
-    table("server_parts", &[OF_TASK]),
-    table("task_checkpoints", &[OF_TASK]),
-    table("worker_checkpoints", &[OF_TASK]),
-    table("steps", &[OF_TASK]),
-    table("cleanups", &[OF_TASK, WithAccount("task, id", OF_AGENT)]),
-    table("task_logs", &[OF_TASK, WithAccount("task, id", OF_AGENT)]),
-    table("answered_questions", &[OF_TASK]),
-    table("task_events", &[OF_TASK]),
-    table("callbacks", &[OF_TASK]),
-    table("task_channel_streams", &[OF_TASK]),
-    table("task_channel_chunks", &[OF_TASK]),
-    table("stalls", &[OF_TASK]),
-    table("taken_tasks", &[OF_TASK, WithAccount("provider, at, task", "provider = ANY(?1)")]),
-    table("dead_letters", &[WithTask("(client, task) IN (SELECT client, id FROM tasks WHERE id = ANY(?1))"),
-        WithAccount("client, task", "client = ANY(?1)")]),
-    table("stream_tickets", &[OF_TASK, WithAccount("hash", "coalesce(owner_agent, owner_user) = ANY(?1)")]),
-    table("conversations", &[ByOwnCode]),
-    table("deleted_versions", &[Never]),
-    table("turns", &[ByOwnCode]),
-    table("turn_parts", &[OF_TASK]),
-    table("turn_states", &[OF_TASK]),
-    table("work", &[WithAccount("id", "owner = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))")]),
-    table("work_groups", &[WithAccount("lane", OF_APP)]),
-    table("work_strikes", &[WithAccount("agent", OF_AGENT)]),
-    table("holders", &[Never]),
-    table("rule_sets", &[WithAccount("owner", OF_OWNER)]),
-    table("rule_claims", &[OF_TASK]),
-    table("rule_open_tasks", &[OF_TASK]),
-    table("allowances", &[WithAccount("id", OF_OWNER)]),
-    table("allowance_versions", &[WithAccount("id, version", OF_OWNER)]),
-    table("wait_lanes", &[WithAccount("lane", OF_OWNER)]),
-    table("schedules", &[ByOwnCode, WithAccount("id", "client = ANY(?1)")]),
+    table("tasks", &[WithTask("id = ANY(?1)", Special)], ByOwnQuery),
+    table("hirings", &[of_task(Keep)], NotCounted),
+    table("handoffs", &[of_task(Delete)], PerTask(&["context"])),
+    table("task_tags", &[of_task(Keep)], NotCounted),
+    table("retried_tasks", &[of_task(Keep)], NotCounted),
+    table("retry_links", &[of_task(Keep)], NotCounted),
+    // The amounts and tags outlast a conversation. Otherwise an end user could remove their cost
+    // from their organisation's totals.
+    table("task_usage", &[of_task(Clear("step"))], PerTask(&["step"])),
+    table("budget_usage", &[of_task(Keep)], NotCounted),
+    table("paid_budgets", &[of_task(Keep)], NotCounted),
+    table("handled_messages", &[of_task(Keep)], NotCounted),
+    table("deal_waits", &[of_task(Keep)], NotCounted),
+    table("timeline", &[of_task(Clear("message"))], NotCounted),
+    table("notes", &[of_task(Delete), WithAccount("task, id", "coalesce(from_agent, from_user) = ANY(?1)")],
+        PerTask(&["content"])),
+    table("streams", &[of_task(Special)], ByOwnQuery),
+    table("chunks", &[of_task(Special)], PerTaskWithChunks(&["body", "key"])),
+    table("stream_segments", &[of_task(Special)], ByOwnQuery),
+    // These rows are deleted when their task ends, which is before any erasure.
+    table("server_parts", &[of_task(Keep)], PerTask(&["part"])),
+    table("task_checkpoints", &[of_task(Delete)], PerTask(&["state"])),
+    table("worker_checkpoints", &[of_task(Delete)], PerTask(&["state"])),
+    table("steps", &[of_task(Delete)], ByOwnQuery),
+    table("cleanups", &[of_task(Delete), WithAccount("task, id", OF_AGENT)], PerTask(&["input"])),
+    table("task_logs", &[of_task(Delete), WithAccount("task, id", OF_AGENT)],
+        PerTask(&["message"])),
+    table("answered_questions", &[of_task(Delete)], NotCounted),
+    table("task_events", &[of_task(Delete)], PerTask(&["headers", "body"])),
+    table("callbacks", &[of_task(Delete)], PerTask(&["name"])),
+    table("task_channel_streams", &[of_task(Keep)], NotCounted),
+    table("task_channel_chunks", &[of_task(Special)], PerTaskWithChunks(&["content"])),
+    table("stalls", &[of_task(Keep)], NotCounted),
+    table("taken_tasks", &[of_task(Keep), WithAccount("provider, at, task", "provider = ANY(?1)")],
+        NotCounted),
+    table("dead_letters", &[WithTask("(client, task) IN (SELECT client, id FROM tasks WHERE id = ANY(?1))", Keep),
+        WithAccount("client, task", "client = ANY(?1)")], NotCounted),
+    table("stream_tickets", &[of_task(Keep), WithAccount("hash", "coalesce(owner_agent, owner_user) = ANY(?1)")],
+        NotCounted),
+    table("conversations", &[ByOwnCode], ByOwnQuery),
+    table("deleted_versions", &[Never], NotCounted),
+    table("turns", &[ByOwnCode], NotCounted),
+    table("turn_parts", &[of_task(Delete)], PerTask(&["parts"])),
+    table("turn_states", &[of_task(Delete)], PerTask(&["delta"])),
+    table("work", &[WithAccount("id", "owner = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))")],
+        PerApp("owner", &["message"])),
+    table("work_groups", &[WithAccount("lane", OF_APP)], NotCounted),
+    table("work_strikes", &[WithAccount("agent", OF_AGENT)], NotCounted),
+    table("holders", &[Never], NotCounted),
+    table("rule_sets", &[WithAccount("owner", OF_OWNER)], NotCounted),
+    table("rule_claims", &[of_task(Keep)], NotCounted),
+    table("rule_open_tasks", &[of_task(Keep)], NotCounted),
+    table("allowances", &[WithAccount("id", OF_OWNER)], NotCounted),
+    table("allowance_versions", &[WithAccount("id, version", OF_OWNER)], NotCounted),
+    table("wait_lanes", &[WithAccount("lane", OF_OWNER)], NotCounted),
+    table("schedules", &[ByOwnCode, WithAccount("id", "client = ANY(?1)")], ByOwnQuery),
 
-    table("files", &[ByOwnCode]),
-    table("file_pieces", &[ByOwnCode]),
-    table("task_files", &[ByOwnCode]),
+    table("files", &[ByOwnCode], ByOwnQuery),
+    table("file_pieces", &[ByOwnCode], ByOwnQuery),
+    table("task_files", &[ByOwnCode], NotCounted),
 
-    table("messages", &[WithAccount("seq", "from_agent = ANY(?1)"), WithAccount("seq", "to_agent = ANY(?1)")]),
-    table("messages_swept", &[Never]),
-    table("keyed_requests", &[ByOwnCode]),
-    table("response_subjects", &[ByOwnCode]),
+    table("messages", &[WithAccount("seq", "from_agent = ANY(?1)"), WithAccount("seq", "to_agent = ANY(?1)")],
+        ByOwnQuery),
+    table("messages_swept", &[Never], NotCounted),
+    table("keyed_requests", &[ByOwnCode], NotCounted),
+    table("response_subjects", &[ByOwnCode], NotCounted),
 
-    table("ledger_accounts", &[Never]),
-    table("ledger_entries", &[ByOwnCode]),
-    table("ledger_postings", &[Never]),
+    table("ledger_accounts", &[Never], NotCounted),
+    table("ledger_entries", &[ByOwnCode], NotCounted),
+    table("ledger_postings", &[Never], NotCounted),
     table("payment_channels", &[WithAccount("id",
-        "(agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status NOT IN ('pending', 'open', 'disputed')")]),
+        "(agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status NOT IN ('pending', 'open', 'disputed')")],
+        PerAgent("agent_a", &["document"])),
     table("transfer_receipts", &[WithAccount("channel, nonce", "channel = ANY(ARRAY(SELECT id FROM payment_channels
-        WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")]),
-    table("negotiations", &[WithAccount("id", OF_PARTY)]),
-    table("agreements", &[WithAccount("id", OF_PARTY)]),
+        WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")], ByOwnQuery),
+    table("negotiations", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
+    table("agreements", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
     // A row goes with its agreement by a cascade. Erasing it first would let the agreement be used
     // again in between.
-    table("used_agreements", &[Never]),
+    table("used_agreements", &[Never], NotCounted),
 
-    table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")]),
+    table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")], NotCounted),
     table("deliveries", &[ByOwnCode, WithAccount("id", OF_WEBHOOK), WithAccount("id", "subject = ANY(?1)"),
         WithAccount("id", "subject IN (SELECT id FROM payment_channels WHERE agent_a = ANY(?1) OR agent_b = ANY(?1))"),
-        WithAccount("id", "event = 'message.dead_letter' AND (SELECT from_agent FROM messages m WHERE m.id = subject) = ANY(?1)")]),
-    table("delivery_attempts", &[WithAccount("webhook, number", OF_WEBHOOK)]),
+        WithAccount("id", "event = 'message.dead_letter' AND (SELECT from_agent FROM messages m WHERE m.id = subject) = ANY(?1)")],
+        NotCounted),
+    table("delivery_attempts", &[WithAccount("webhook, number", OF_WEBHOOK)], NotCounted),
 
-    table("teams", &[ByOwnCode, WithAccount("id", OF_OWNER)]),
-    table("team_members", &[WithAccount("agent, team", OF_TEAM)]),
-    table("team_workers", &[WithAccount("agent, team", OF_TEAM), WithAccount("agent, team", OF_AGENT)]),
-    table("team_entries", &[ByOwnCode, WithAccount("team, id", OF_TEAM)]),
-    table("team_terms", &[ByOwnCode, WithAccount("team, term, entry", OF_TEAM)]),
+    table("teams", &[ByOwnCode, WithAccount("id", OF_OWNER)], ByOwnQuery),
+    table("team_members", &[WithAccount("agent, team", OF_TEAM)], NotCounted),
+    table("team_workers", &[WithAccount("agent, team", OF_TEAM), WithAccount("agent, team", OF_AGENT)],
+        NotCounted),
+    table("team_entries", &[ByOwnCode, WithAccount("team, id", OF_TEAM)], ByOwnQuery),
+    table("team_terms", &[ByOwnCode, WithAccount("team, term, entry", OF_TEAM)], NotCounted),
 
-    table("apps", &[ByOwnCode]),
-    table("app_keys", &[ByOwnCode]),
-    table("app_usage", &[ByOwnCode]),
-    table("app_agents", &[WithAccount("agent", OF_AGENT)]),
-    table("app_channels", &[ByOwnCode]),
-    table("app_messages", &[ByOwnCode]),
-    table("app_message_keys", &[Never]),
-    table("app_positions", &[Never]),
-    table("app_purged_channels", &[Never]),
-    table("removed_apps", &[Never]),
-    table("interventions", &[ByOwnCode]),
+    table("apps", &[ByOwnCode], NotCounted),
+    table("app_keys", &[ByOwnCode], NotCounted),
+    table("app_usage", &[ByOwnCode], NotCounted),
+    table("app_agents", &[WithAccount("agent", OF_AGENT)], NotCounted),
+    table("app_channels", &[ByOwnCode], NotCounted),
+    table("app_messages", &[ByOwnCode], ByOwnQuery),
+    table("app_message_keys", &[Never], NotCounted),
+    table("app_positions", &[Never], NotCounted),
+    table("app_purged_channels", &[Never], NotCounted),
+    table("removed_apps", &[Never], NotCounted),
+    table("interventions", &[ByOwnCode], PerApp("app", &["body"])),
 
-    table("hosted_classes", &[ByOwnCode]),
-    table("hosted_pages", &[WithAccount("class, name, number", OF_CLASS)]),
-    table("hosted_timers", &[WithAccount("class, name, id", OF_CLASS)]),
+    table("hosted_classes", &[ByOwnCode], NotCounted),
+    table("hosted_pages", &[WithAccount("class, name, number", OF_CLASS)], ByOwnQuery),
+    table("hosted_timers", &[WithAccount("class, name, id", OF_CLASS)], ByOwnQuery),
     // An instance is erased before its pages, which fences off any node that still writes them.
-    table("hosted_instances", &[WithAccount("class, name", OF_CLASS)]),
+    table("hosted_instances", &[WithAccount("class, name", OF_CLASS)], ByOwnQuery),
 
-    table(FIGURES, &[ByOwnCode]),
+    table(FIGURES, &[ByOwnCode], NotCounted),
 ];
 
 /// Each table's name with each of its rules, in the order of erasure.

@@ -119,7 +119,9 @@ fn a_table_comes_after_those_that_it_refers_to() {
 #[test]
 fn deleting_a_task_reads_no_whole_table() {
     for (table, rule) in erasure_rules() {
-        let WithTask(condition) = rule else { continue };
+        let WithTask(condition, _) = rule else {
+            continue;
+        };
         let plan = crate::sqlite::tests::plan(&format!("DELETE FROM {table} WHERE {condition}"), 1);
         assert!(
             !plan

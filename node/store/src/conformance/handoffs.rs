@@ -1,18 +1,21 @@
 //! Handoffs are atomic with their message, task and payment, and are answered once.
 
 use muster_actors::ports::store::{
-    Accepted, Append, Finish, NewMessage, Settle, Store, StoreError,
+    Accepted, Append, Finish, Locks, NewMessage, Settle, Store, StoreError,
 };
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::ids::{MessageId, TaskId};
+use muster_protocol::base::ids::{ConversationId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::messages::handoff::{Answer, Handoff, NOT_ANSWERED};
 use muster_protocol::messages::message::{Guarantee, Message, MessageStatus, Verdict};
 use muster_protocol::money::ledger::Account;
 use muster_protocol::signing::statement::Digest;
+use muster_protocol::tasks::lifecycle::event::Signal;
 use muster_protocol::tasks::record::payment::{Escrow, Payment};
+use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 
+use super::json_markers::{add_turn, cancel};
 use super::streams::chunk;
 use super::{add_agent, agent, append, append_of, at, entropy, ledger, task};
 
@@ -355,4 +358,40 @@ pub async fn what_becomes_of_a_message_becomes_of_its_handoff(store: &dyn Store)
     let mut wanted = vec![rejected, silent, acknowledged];
     wanted.sort_unstable();
     assert_eq!(store.handoffs_to_cancel(10).await, Ok(wanted));
+}
+
+pub async fn a_handoff_is_erased_with_its_conversation(store: &dyn Store) {
+    let sender = add_agent(store, 1, None).await;
+    let recipient = add_agent(store, 2, None).await;
+    let conversation_id = ConversationId::from_bytes([0xcc; 16]);
+    let mut record = QueueRecord::named(recipient.id, at(1), None);
+    record.links.conversation = Some(conversation_id);
+    let turn = Task {
+        queue: Some(record.clone()),
+        ..task(1, &sender, &recipient)
+    };
+    add_turn(store, conversation_id, turn.clone()).await;
+
+    let (message, mut child, handoff) = handed(2, None);
+    record.links.ancestors = vec![turn.id];
+    child.queue = Some(record);
+    store
+        .create_handoff(message, child.clone(), handoff.clone())
+        .await
+        .unwrap();
+    let bytes_before = store.count_bytes(None).await.unwrap();
+
+    cancel(store, child.id, Signal::Cancel(Json::empty_object())).await;
+    store.delete_conversation(conversation_id).await.unwrap();
+    let result = store
+        .erase_conversations(vec![conversation_id], Locks::Wait)
+        .await
+        .unwrap();
+
+    assert_eq!(result.unwrap().erased, [child.id]);
+    assert_eq!(
+        store.handoff(handoff.message).await,
+        Err(StoreError::NotFound)
+    );
+    assert!(store.count_bytes(None).await.unwrap() < bytes_before);
 }

@@ -11,6 +11,7 @@ mod handoffs;
 mod hosted;
 mod idempotency;
 mod interventions;
+mod json_markers;
 mod ledger;
 mod makers;
 mod messages;
@@ -316,8 +317,15 @@ macro_rules! conformance_of {
             stalls: a_stall_is_noted_once_and_ends_with_its_task;
             events: an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first,
                 events_at_once_are_numbered_without_a_gap_and_once_for_each_key, urls_keys_and_events_follow_a_retry;
+            json_markers: markers_match_the_records_that_have_their_fact, decoys_are_not_listed_as_asking_a_question,
+                a_bulk_cancellation_spares_cleanups_but_not_decoys, failed_decoys_can_be_retried,
+                the_stall_sweep_finds_decoys_behind_paused_tasks, cancelled_decoys_receive_no_events,
+                decoys_are_not_listed_as_parked, decoys_are_not_taken_for_retries,
+                deleting_a_retry_returns_its_callbacks_to_a_decoy, decoys_are_not_taken_for_instructions,
+                decoys_change_no_search_for_teams, a_decoy_offer_hides_no_invitation;
             news: news_is_what_was_given_or_has_ended_since;
-            handoffs: handoffs_happen_whole_or_not_at_all, handoffs_are_answered_once, what_becomes_of_a_message_becomes_of_its_handoff;
+            handoffs: handoffs_happen_whole_or_not_at_all, handoffs_are_answered_once, what_becomes_of_a_message_becomes_of_its_handoff,
+                a_handoff_is_erased_with_its_conversation;
         ], reopened [
             messages: messages_outlive_the_store;
             rules: no_rule_is_exceeded_no_claim_leaks_and_no_task_starves;

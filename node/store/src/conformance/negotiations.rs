@@ -40,7 +40,7 @@ fn opening(n: u8, client: &Agent, provider: &Agent) -> Opening {
     }
 }
 
-fn open(n: u8, client: &Agent, provider: &Agent) -> Negotiation {
+pub fn open(n: u8, client: &Agent, provider: &Agent) -> Negotiation {
     open_as(opening(n, client, provider), n)
 }
 

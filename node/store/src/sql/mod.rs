@@ -11,6 +11,7 @@
 //! exist twice.
 
 pub mod failure;
+pub(crate) mod filtered_scan;
 mod ids;
 pub(crate) mod locks;
 pub(crate) mod pages;

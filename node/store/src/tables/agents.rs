@@ -20,6 +20,7 @@ use muster_protocol::tasks::record::terms::QueueAudience;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::accounts::{insert_credential, lock_issuer, lock_user};
+use super::json_markers;
 use super::outcomes;
 use super::{row_counts, webhooks};
 use crate::damage::Damage;
@@ -382,11 +383,12 @@ pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
     } else {
         "?1::text IS NULL AND ?10::text IS NULL"
     };
+    let may_list_viewer = json_markers::preselect("visible_to", "?9");
     let order = order_by(sort);
     format!(
         "SELECT {} FROM agents WHERE status = 'active' AND {able}
            AND reputation >= ?2 AND base_price >= ?3 AND base_price <= ?4 AND id <> ALL(?5)
-           AND (visible_to = 'everybody' OR id = ?7 OR owner = ?8 OR strpos(visible_to, ?9) > 0)
+           AND (visible_to = 'everybody' OR id = ?7 OR owner = ?8 OR {may_list_viewer})
          ORDER BY {order} LIMIT ?6",
         *COLUMNS
     )
@@ -423,12 +425,12 @@ pub async fn find_agents(
         query.capability.as_deref().map(normalized),
     ];
 
-    sql.many(
-        &discovery_query(query.capability.is_some(), query.sort_by),
-        &values,
-        read_agent,
-    )
-    .await
+    let statement = discovery_query(query.capability.is_some(), query.sort_by);
+    let mut agents = sql.many(&statement, &values, read_agent).await?;
+
+    // A stored audience contains only ids, so this check does not shorten the result.
+    agents.retain(|agent| agent.visible_to.admits(agent.id, agent.owner, viewer));
+    Ok(agents)
 }
 
 /// The condition for the agents of a search's audience, and its `?3`.

@@ -22,6 +22,7 @@ pub(crate) mod idempotency;
 mod input_schemas;
 pub(crate) mod interventions;
 pub(crate) mod invitations;
+pub(crate) mod json_markers;
 pub(crate) mod ledger;
 pub(crate) mod lists;
 pub(crate) mod messages;

@@ -12,6 +12,7 @@ use super::{agents, deals};
 use crate::SqlStore;
 use crate::sql::pages::{before, page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::json_markers;
 
 /// Maximum entries of a team evicted per transaction.
 const EVICTION_BATCH: usize = 100;
@@ -315,16 +316,21 @@ impl TeamStore for SqlStore {
         key: u64,
         since: Timestamp,
     ) -> StoreResult<Option<Team>> {
-        // An owner has a bounded number of teams. Quotes in users' text are escaped, so only the
-        // field matches.
-        let query = "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND body LIKE ?3 LIMIT 1";
+        // An owner has a bounded number of teams, so the search needs no index.
+        let query = format!(
+            "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND {}",
+            json_markers::preselect("body", "?3")
+        );
         self.read(transaction!(|sql| {
             let values = values![
                 owner,
                 TeamId::new(since, [0; 10]),
-                format!(r#"%"created_with":{key},%"#)
+                json_markers::creation_key_marker(key)
             ];
-            sql.optional(query, &values, |row| row.document()).await
+            let teams: Vec<Team> = sql.many(&query, &values, |row| row.document()).await?;
+            Ok(teams
+                .into_iter()
+                .find(|team| team.created_with == Some(key)))
         }))
         .await
     }

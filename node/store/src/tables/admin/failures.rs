@@ -12,11 +12,10 @@ use muster_protocol::tasks::record::{cause_of, error_reason, error_type};
 
 use super::select::page_of;
 use super::{Rows, task_history};
-use crate::sql::{Failure, Row, Sql, values};
-use crate::tables::lists::List;
-use crate::tables::lists::tasks::TaskList;
+use crate::sql::{Failure, Row, Sql, Value};
+use crate::tables::lists::tasks::{RecordFilteredList, TaskList};
 use crate::tables::tasks::damaged;
-use crate::tables::tasks::selection::awaits_retry;
+use crate::tables::tasks::selection::{NOT_ERASED, awaits_retry};
 
 /// Only the newest count.
 const TASKS_MAX: usize = 1_000;
@@ -41,16 +40,15 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
     let mut list = task_history::matching(sql, tasks, &query.filter).await?;
     list.statuses(&["failed"]);
     list.and(&awaits_retry("tasks"));
-    let columns = "t.id, CASE WHEN octet_length(t.error) <= 65536 THEN t.error END, t.capability, t.created_at";
-    let List {
-        listing,
-        mut values,
-        ..
-    } = list.build("t", columns);
-    values.extend(values![[0xFF; 16], TASKS_MAX, 0_u8]);
+    let ids = RecordFilteredList::new(list, vec![NOT_ERASED])
+        .newest_ids(sql, None, TASKS_MAX)
+        .await?;
 
+    let errors =
+        "SELECT id, CASE WHEN octet_length(error) <= 65536 THEN error END, capability, created_at
+        FROM tasks WHERE id = ANY(?1) ORDER BY id DESC";
     let mut groups = BTreeMap::new();
-    for row in sql.many(&listing, &values, read).await? {
+    for row in sql.many(errors, &[Value::Ids(ids)], read).await? {
         if let StoredRow::Failure(row) = row {
             let key = (
                 row.capability.clone(),

@@ -52,14 +52,8 @@ pub async fn read(
     }
 
     if !open.is_empty() {
-        let query = format!(
-            "SELECT id FROM tasks WHERE id = ANY(?1) AND {}",
-            history::IS_INSTRUCTION
-        );
-        relations.open_instructions.extend(
-            sql.many(&query, &[Value::ids(open)], |row| row.take::<TaskId>())
-                .await?,
-        );
+        let instructions = history::instructions_among(sql, open).await?;
+        relations.open_instructions.extend(instructions);
     }
 
     let keys: Vec<_> = stored.iter().filter_map(|turn| turn.key).collect();

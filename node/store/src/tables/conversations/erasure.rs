@@ -10,6 +10,7 @@ use muster_protocol::conversations::end_user::bare_error;
 use muster_protocol::tasks::record::Task;
 
 use super::{UPDATE, count, lock, select, updated, versions};
+use crate::catalog::{self, Erased, OnConversationErasure};
 use crate::sql::{Dialect, Failure, Sql, Value, values};
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::stream_expiry::{self, CHUNK_COUNT};
@@ -183,30 +184,7 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
     tasks::lock(sql, &ids).await?;
     stream_expiry::drop_streams(sql, &ids).await?;
     tasks::erase_copies(sql, &ids).await?;
-    let ids = [Value::ids(ids)];
-    let saved = [
-        "worker_checkpoints",
-        "task_checkpoints",
-        "steps",
-        "cleanups",
-        "task_logs",
-        "answered_questions",
-    ];
-
-    for table in [
-        "turns",
-        "turn_parts",
-        "turn_states",
-        "notes",
-        "task_events",
-        "callbacks",
-    ]
-    .into_iter()
-    .chain(saved)
-    {
-        sql.defer(&format!("DELETE FROM {table} WHERE task = ANY(?1)"), &ids)
-            .await?;
-    }
+    erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
         // The name may be used again, and the id with it.
@@ -215,20 +193,6 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
         record.schedule = None;
         record.is_erased = true;
     }
-
-    sql.defer(
-        "UPDATE timeline SET message = NULL WHERE task = ANY(?1) AND message IS NOT NULL",
-        &ids,
-    )
-    .await?;
-
-    // The tags and the amounts stay, or an end user could take their cost out of their
-    // organisation's sums.
-    sql.defer(
-        "UPDATE task_usage SET step = NULL WHERE task = ANY(?1)",
-        &ids,
-    )
-    .await?;
 
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL,
         has_chunks = false, claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
@@ -241,4 +205,28 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
     };
     sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>())
         .await
+}
+
+/// Erases the content that these tasks have in other tables, as the catalog prescribes.
+async fn erase_related_rows(sql: &Sql<'_>, task_ids: &[Value<'_>]) -> Result<(), Failure> {
+    // The turns are deleted first. A transaction that saves a turn's output locks the turn's row,
+    // so none can add a row after this statement.
+    sql.defer("DELETE FROM turns WHERE task = ANY(?1)", task_ids)
+        .await?;
+
+    for (table, rule) in catalog::erasure_rules() {
+        let Erased::WithTask(condition, action) = rule else {
+            continue;
+        };
+        let statement = match action {
+            OnConversationErasure::Delete => format!("DELETE FROM {table} WHERE {condition}"),
+            OnConversationErasure::Clear(column) => format!(
+                "UPDATE {table} SET {column} = NULL WHERE {condition} AND {column} IS NOT NULL"
+            ),
+            OnConversationErasure::Keep | OnConversationErasure::Special => continue,
+        };
+        sql.defer(&statement, task_ids).await?;
+    }
+
+    Ok(())
 }

@@ -17,6 +17,7 @@ use muster_protocol::tasks::record::links::Links;
 use crate::damage::Damage;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::json_markers::TaskMarker;
 use crate::tables::streams;
 use crate::tables::tasks::columns::{WHOLE, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::damaged::{self, LOST_PARTS};
@@ -301,10 +302,12 @@ const FOLDED_AT_ONCE: usize = 64;
 /// read, or children whose text is their result or is relayed, while their parent is open or can be
 /// retried.
 pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
+    // `preserve_one` checks the parsed record of each child.
+    let may_wake_parent = TaskMarker::WakesParent.preselect("queue");
     let needed = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
          AND ((SELECT 1 FROM turns WHERE task = t.id) IS NOT NULL OR status = 'completed'
-             AND (octet_length(output) = 4 OR strpos(queue, 'wakes_parent') > 0)
+             AND (octet_length(output) = 4 OR {may_wake_parent})
              AND (SELECT p.status FROM tasks p WHERE p.id = t.parent) <> 'completed')",
         *WITHOUT_INPUT
     );
@@ -359,10 +362,13 @@ const INSTRUCTIONS_PASSED_MAX: usize = 400;
 pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option<Task>, Failure> {
     // The text search only ends the walk early. A question may contain the same word, so the parsed
     // record decides.
-    let query = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
+    let query = format!(
+        "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
-        WHERE distance < ?2 AND (SELECT strpos(queue, 'is_instruction') FROM tasks WHERE tasks.id = path.id) > 0)
-        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = path.id) FROM path WHERE id IS NOT NULL ORDER BY distance";
+        WHERE distance < ?2 AND (SELECT {} FROM tasks WHERE tasks.id = path.id))
+        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = path.id) FROM path WHERE id IS NOT NULL ORDER BY distance",
+        TaskMarker::Instruction.preselect("queue")
+    );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
         let record = damaged::record(row.cell()?, id, Links::default())?;
@@ -372,7 +378,7 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
     };
 
     match sql
-        .many(query, &values![task, INSTRUCTIONS_PASSED_MAX], read)
+        .many(&query, &values![task, INSTRUCTIONS_PASSED_MAX], read)
         .await?
         .into_iter()
         .flatten()
@@ -383,8 +389,25 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
     }
 }
 
-/// A condition on a task's record. The quotes would be escaped if this text were inside a question.
-pub(super) const IS_INSTRUCTION: &str = "strpos(queue, '\"is_instruction\":true') > 0";
+/// Returns those of the turns that are instructions, whose messages only the worker sees.
+pub(super) async fn instructions_among(
+    sql: &Sql<'_>,
+    turns: Vec<TaskId>,
+) -> Result<Vec<TaskId>, Failure> {
+    let query = format!(
+        "SELECT id, queue FROM tasks WHERE id = ANY(?1) AND {}",
+        TaskMarker::Instruction.preselect("queue")
+    );
+    let read_if_instruction = |row: &mut Row<'_>| {
+        let id: TaskId = row.take()?;
+        Ok(TaskMarker::Instruction.holds_in(row.cell()?).then_some(id))
+    };
+
+    let rows = sql
+        .many(&query, &[Value::ids(turns)], read_if_instruction)
+        .await?;
+    Ok(rows.into_iter().flatten().collect())
+}
 
 pub(super) async fn first_follower(
     sql: &Sql<'_>,
@@ -396,15 +419,21 @@ pub(super) async fn first_follower(
         .pop()
         .ok_or(StoreError::NotFound)?;
     let query = format!(
-        "{PATH} SELECT id, (SELECT {IS_INSTRUCTION} OR strpos(queue, '\"is_follow_up\":true') > 0 FROM tasks WHERE tasks.id = path.id)
-        FROM path WHERE id IS NOT NULL ORDER BY distance DESC"
+        "{PATH} SELECT id, (SELECT {} FROM tasks WHERE tasks.id = path.id), (SELECT {} FROM tasks WHERE tasks.id = path.id)
+        FROM path WHERE id IS NOT NULL ORDER BY distance DESC",
+        TaskMarker::Instruction.select_record_if_marked("queue"),
+        TaskMarker::FollowUp.select_record_if_marked("queue")
     );
+    let read_turn = |row: &mut Row<'_>| {
+        let id: TaskId = row.take()?;
+        let is_instruction = TaskMarker::Instruction.holds_in(row.cell()?);
+        let is_follow_up = TaskMarker::FollowUp.holds_in(row.cell()?);
+        Ok((id, is_instruction || is_follow_up))
+    };
 
     let distance = head.depth.saturating_sub(own.position.depth);
-    let path: Vec<(TaskId, bool)> = sql
-        .many(&query, &values![head.task, distance], |row| {
-            Ok((row.take()?, row.take()?))
-        })
+    let path = sql
+        .many(&query, &values![head.task, distance], read_turn)
         .await?;
     let [(beside, _), (first, _), ..] = path[..] else {
         return Ok(None);

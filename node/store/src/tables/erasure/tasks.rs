@@ -17,7 +17,7 @@ use crate::sql::locks::Lockable;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::stream_expiry::{self, CHUNK_COUNT};
 use crate::tables::tasks::{reads, retries};
-use crate::tables::{files, idempotency, messages};
+use crate::tables::{files, idempotency, json_markers, messages};
 
 /// Tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -259,9 +259,26 @@ pub async fn erase_older_deliveries(
         .iter()
         .map(|id| Vec::from(values![id.to_string()]))
         .collect();
-    sql.defer_each(
-        "DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0",
-        &rows,
+
+    let query = format!(
+        "SELECT id, ?1::text, data FROM deliveries WHERE subject IS NULL AND {}",
+        json_markers::preselect("data", "?1")
+    );
+    let read_if_affected = |row: &mut Row<'_>| {
+        let delivery_id: [u8; 16] = row.take()?;
+        let erased_id: String = row.take()?;
+        let is_affected = json_markers::event_refers_to(row.cell()?.bytes(), &erased_id);
+        Ok(is_affected.then_some(delivery_id))
+    };
+    let candidates = sql.each_returning(&query, &rows, read_if_affected).await?;
+
+    let delivery_ids: Vec<[u8; 16]> = candidates.into_iter().flatten().collect();
+    if delivery_ids.is_empty() {
+        return Ok(());
+    }
+    sql.defer(
+        "DELETE FROM deliveries WHERE id = ANY(?1)",
+        &[Value::Ids(delivery_ids)],
     )
     .await
 }
@@ -361,7 +378,7 @@ async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> 
     }
 
     for (table, rule) in catalog::erasure_rules() {
-        if let Erased::WithTask(condition) = rule {
+        if let Erased::WithTask(condition, _) = rule {
             sql.defer(&format!("DELETE FROM {table} WHERE {condition}"), tasks)
                 .await?;
         }

@@ -7,7 +7,7 @@ use muster_protocol::teams::Team;
 use super::list;
 use crate::sql::pages::whole;
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::{idempotency, teams};
+use crate::tables::{idempotency, json_markers, teams};
 
 /// Each may have many search terms.
 const ENTRIES_MAX: usize = 20;
@@ -57,16 +57,25 @@ async fn next_team(
         return Ok(Some(found));
     }
 
-    // Quotes in users' text are escaped, so only the field matches.
-    let row = |agent: AgentId| Vec::from(values![agent, format!(r#"%"opened_by":"{agent}"%"#)]);
-    let rows: Vec<_> = agents
-        .iter()
-        .copied()
-        .map(AgentId::from_bytes)
-        .map(row)
-        .collect();
-    let voting = "SELECT id, ?1::uuid FROM teams WHERE due_at > 0 AND body LIKE ?2 LIMIT 1";
-    Ok(sql.each_returning(voting, &rows, read).await?.pop())
+    let mut parameters = Vec::new();
+    for agent in agents.iter().copied().map(AgentId::from_bytes) {
+        parameters.push(Vec::from(values![agent, json_markers::vote_marker(agent)]));
+    }
+
+    let teams_with_votes = format!(
+        "SELECT ?1::uuid, body FROM teams WHERE due_at > 0 AND {}",
+        json_markers::preselect("body", "?2")
+    );
+    let read_if_opener = |row: &mut Row<'_>| {
+        let agent: AgentId = row.take()?;
+        let team: Team = row.document()?;
+        let has_opened_vote = team.votes.iter().any(|vote| vote.opened_by == agent);
+        Ok(has_opened_vote.then_some((team.id, agent)))
+    };
+    let rows = sql
+        .each_returning(&teams_with_votes, &parameters, read_if_opener)
+        .await?;
+    Ok(rows.into_iter().flatten().next())
 }
 
 async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(), Failure> {

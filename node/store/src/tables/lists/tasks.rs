@@ -8,8 +8,10 @@ use muster_protocol::tasks::record::tags::{self, tag_id};
 use muster_protocol::tasks::selection::Selection;
 
 use super::builder::{Builder, Entries, List};
-use crate::sql::Dialect;
-use crate::tables::tasks::{columns, selection};
+use crate::sql::filtered_scan::FilteredScan;
+use crate::sql::{Dialect, Failure, Row, Sql, values};
+use crate::tables::json_markers::{RecordFilter, TaskMarker};
+use crate::tables::tasks::selection;
 
 const OPEN: [&str; 2] = ["pending", "in_progress"];
 
@@ -120,7 +122,7 @@ impl TaskList {
         }
     }
 
-    fn admits(&mut self, action: &Action, selected: &Selection) {
+    fn admits(&mut self, action: &Action) {
         let list = &mut self.builder;
         list.statuses(if matches!(action, Action::Retry) {
             &["failed", "cancelled"]
@@ -128,15 +130,72 @@ impl TaskList {
             &OPEN
         });
 
-        let condition = selection::admits("tasks", action, &mut |value| list.value(value));
-        list.and(&condition);
-        if let Some(condition) = selection::spares_cleanups("tasks", action, selected) {
-            list.and(&condition);
-        }
+        list.and(&selection::admits("tasks", action));
     }
 }
 
-pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
+/// Returns the parts of a filter that depend on the tasks' records, which SQL cannot decide.
+pub fn record_filters(filter: &TaskFilter) -> Vec<RecordFilter> {
+    let mut filters = Vec::new();
+    if let Some(action) = &filter.admits {
+        filters.extend(selection::record_filter(action, &filter.selection));
+    }
+    if filter.asks_owner {
+        filters.push(RecordFilter::Only(TaskMarker::AsksOwner));
+    }
+    filters
+}
+
+/// A task list whose rows must also pass some filters on their records.
+pub struct RecordFilteredList {
+    list: List,
+    filters: Vec<RecordFilter>,
+}
+
+impl RecordFilteredList {
+    pub fn new(mut builder: Builder, filters: Vec<RecordFilter>) -> Self {
+        let mut columns = vec!["id".to_owned()];
+        for filter in &filters {
+            if let Some(condition) = filter.preselect("tasks.queue", |value| builder.value(value)) {
+                builder.and(&condition);
+            }
+            columns.push(filter.select_record("tasks.queue"));
+        }
+
+        let list = builder.build("tasks", &columns.join(", "));
+        Self { list, filters }
+    }
+
+    /// Returns the ids of the newest `count` tasks, among all or among those before the cursor.
+    pub async fn newest_ids(
+        &self,
+        sql: &Sql<'_>,
+        cursor: Option<[u8; 16]>,
+        count: usize,
+    ) -> Result<Vec<[u8; 16]>, Failure> {
+        let offset = 0_u8;
+        let mut parameters = self.list.values.clone();
+        parameters.extend(values![cursor.unwrap_or([0xFF; 16]), count, offset]);
+        let scan = FilteredScan {
+            query: &self.list.listing,
+            parameters,
+            cursor_index: self.list.values.len(),
+        };
+
+        let id_if_accepted = |id, row: &mut Row<'_>| {
+            for filter in &self.filters {
+                if !filter.accepts(row.cell()?) {
+                    return Ok(None);
+                }
+            }
+            Ok(Some(id))
+        };
+        scan.take(sql, count, id_if_accepted).await
+    }
+}
+
+/// Applies a filter, except for its [`record_filters`].
+pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> Builder {
     tasks.select(&filter.selection);
     filter
         .capability
@@ -151,10 +210,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
         .parent
         .into_iter()
         .for_each(|parent| tasks.of_parent(parent));
-    filter
-        .admits
-        .iter()
-        .for_each(|action| tasks.admits(action, &filter.selection));
+    filter.admits.iter().for_each(|action| tasks.admits(action));
 
     let mut list = tasks.builder;
     filter
@@ -190,8 +246,6 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
 
     if filter.asks_owner {
         list.statuses(&OPEN);
-        let condition = selection::asks_owner("tasks", &mut |value| list.value(value));
-        list.and(&condition);
     }
 
     list.role("client_owner", filter.client_owner);
@@ -218,7 +272,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
         ));
     }
 
-    list.build("tasks", &columns::LISTED)
+    list
 }
 
 /// Whether a list reads only some of one agent's open tasks, as a provider does that looks for

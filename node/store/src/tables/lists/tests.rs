@@ -14,6 +14,7 @@ use crate::SqlStore;
 use crate::conformance::{add_agent, user};
 use crate::sql::Value;
 use crate::sql::statement::{for_postgres, for_sqlite};
+use crate::tables::tasks::columns::LISTED;
 
 /// Rows of each table for each pair of agents.
 const HISTORY: u64 = 20_000;
@@ -173,7 +174,9 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     let user = Some(cast.user);
     let long = COUNTED_MAX;
     let page = ROWS as usize;
-    let tasks = |filter| tasks::filtered(tasks::TaskList::new(dialect, true), &filter);
+    let tasks = |filter| {
+        tasks::filtered(tasks::TaskList::new(dialect, true), &filter).build("tasks", &LISTED)
+    };
     let hirings = |filter| super::hirings(dialect, "id, status", &filter);
     let negotiations = |filter| super::negotiations(dialect, &filter);
     let mut lists = Vec::new();

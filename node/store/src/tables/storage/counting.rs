@@ -1,5 +1,7 @@
 //! Counts an owner's bytes, in short reads. `octet_length` does not read the values.
 
+use std::sync::LazyLock;
+
 use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::storage::{QuotaOwner, RECORD_BYTES, ROW_BYTES};
 use muster_protocol::base::ids::{AgentId, TaskId};
@@ -10,6 +12,7 @@ use muster_protocol::tasks::record::terms::QueueRecord;
 
 use super::CLASS_OWNER;
 use crate::SqlStore;
+use crate::catalog::{Counted, TABLES};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 /// Rows of one read.
@@ -33,27 +36,40 @@ fn total(columns: &str, rows: &str) -> String {
     )
 }
 
-fn task_bytes() -> String {
-    let of_task = |(columns, table)| total(columns, &format!("{table} WHERE task = tasks.id"));
-    let chunks = [("body, key", "chunks"), ("content", "task_channel_chunks")]
-        .map(of_task)
-        .join(" + ");
-    let packed = "coalesce((SELECT packed_bytes FROM streams WHERE task = tasks.id), 0)";
-    let others = [
-        ("content", "notes"),
-        ("part", "server_parts"),
-        ("state", "task_checkpoints"),
-        ("state", "worker_checkpoints"),
-        ("message", "task_logs"),
-        ("step", "task_usage"),
-        ("headers, body", "task_events"),
-        ("name", "callbacks"),
-        ("input", "cleanups"),
-        ("parts", "turn_parts"),
-        ("delta", "turn_states"),
-        ("context", "handoffs"),
-    ];
+/// The bytes in the catalog's tables that belong to one row of an outer query, each as an SQL sum.
+#[derive(Default)]
+struct CatalogSums {
+    of_task: Vec<String>,
+    of_task_with_chunks: Vec<String>,
+    of_agent: Vec<String>,
+    of_app: Vec<String>,
+}
 
+static CATALOG_SUMS: LazyLock<CatalogSums> = LazyLock::new(|| {
+    let mut sums = CatalogSums::default();
+    for table in TABLES {
+        let sum = |columns: &[&str], key: &str, outer_id: &str| {
+            let rows = format!("{0} WHERE {0}.{key} = {outer_id}", table.name);
+            total(&columns.join(", "), &rows)
+        };
+
+        match table.counted {
+            Counted::PerTask(columns) => sums.of_task.push(sum(columns, "task", "tasks.id")),
+            Counted::PerTaskWithChunks(columns) => {
+                sums.of_task_with_chunks
+                    .push(sum(columns, "task", "tasks.id"));
+            }
+            Counted::PerAgent(key, columns) => sums.of_agent.push(sum(columns, key, "agents.id")),
+            Counted::PerApp(key, columns) => sums.of_app.push(sum(columns, key, "apps.id")),
+            Counted::ByOwnQuery | Counted::NotCounted => {}
+        }
+    }
+    sums
+});
+
+fn task_bytes() -> String {
+    let chunks = CATALOG_SUMS.of_task_with_chunks.join(" + ");
+    let packed = "coalesce((SELECT packed_bytes FROM streams WHERE task = tasks.id), 0)";
     let conversation = total(
         "title, c.metadata",
         "conversations c WHERE c.id = tasks.conversation AND last_turn = tasks.id",
@@ -62,7 +78,7 @@ fn task_bytes() -> String {
     let own = lengths("input, output, error, metadata, claims, tags");
     format!(
         "{RECORD_BYTES} + {own} + {steps} + {conversation} + CASE WHEN has_chunks THEN {chunks} + {packed} ELSE 0 END + {}",
-        others.map(of_task).join(" + ")
+        CATALOG_SUMS.of_task.join(" + ")
     )
 }
 
@@ -74,11 +90,9 @@ fn file_bytes() -> String {
 fn agent_bytes() -> String {
     let transfers = "(SELECT count(*) FROM payment_channels c JOIN transfer_receipts ON channel = c.id WHERE agent_a = agents.id)";
     format!(
-        "{RECORD_BYTES} * (1 + {transfers}) + {} + {} + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
+        "{RECORD_BYTES} * (1 + {transfers}) + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
         lengths("metadata"),
-        total("document", "input_schemas WHERE agent = agents.id"),
-        total("public_key", "former_public_keys WHERE agent = agents.id"),
-        total("document", "payment_channels WHERE agent_a = agents.id"),
+        CATALOG_SUMS.of_agent.join(" + "),
     )
 }
 
@@ -204,10 +218,9 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
             "SELECT coalesce(sum((SELECT c.bytes - bytes_end + octet_length(said) + (c.last_seq - seq + 1) * {ROW_BYTES}
                 FROM app_messages WHERE channel = c.id ORDER BY seq LIMIT 1)), 0) FROM app_channels c WHERE app = apps.id"
         );
-        let jobs = total("message", "work WHERE work.owner = apps.id");
-        let questions = total("body", "interventions WHERE app = apps.id");
+        let other_tables = CATALOG_SUMS.of_app.join(" + ");
         bytes += owned("apps", "owner")
-            .sum(store, &format!("({history}) + {jobs} + {questions}"))
+            .sum(store, &format!("({history}) + {other_tables}"))
             .await?;
     }
 
@@ -216,10 +229,8 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
 
 /// Other tasks for an end user are the backend's or a worker's doing. The user only adds messages
 /// and answers to those.
-fn has_message(record: &Json) -> bool {
-    record
-        .parse()
-        .is_ok_and(|QueueRecord { links, .. }| links.has_message || links.turn_of().is_some())
+fn has_message(record: &QueueRecord) -> bool {
+    record.links.has_message || record.links.turn_of().is_some()
 }
 
 pub async fn of_end_user(
@@ -271,13 +282,11 @@ pub async fn of_end_user(
             .await?;
 
         for (_, bytes, open, record, reply_bytes) in &rows {
-            if record.as_ref().is_some_and(has_message) {
+            let record: Option<QueueRecord> = record.as_ref().and_then(|json| json.parse().ok());
+            if let Some(record) = record.filter(has_message) {
                 usage.bytes += bytes;
                 // Posts and reminders that wait must not keep the user from writing.
-                let is_instruction = record
-                    .as_ref()
-                    .is_some_and(|record| record.as_str().contains(r#""is_instruction":true"#));
-                usage.open_turns += if is_instruction { 0 } else { *open };
+                usage.open_turns += if record.is_instruction { 0 } else { *open };
             } else {
                 usage.bytes += reply_bytes;
             }

@@ -15,7 +15,9 @@ use super::{retries, selection};
 use crate::SqlStore;
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
+use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::json_markers::TaskMarker;
 
 const PAGE_EVENTS_MAX: usize = 100;
 /// A page ends with the event that passes this size.
@@ -172,13 +174,28 @@ fn recipients_query(
         });
     }
 
+    let may_be_orphaned = TaskMarker::Orphaned.preselect("queue");
     let query = format!(
-        "SELECT id, client_owner FROM tasks WHERE id > ?1 AND status <> 'completed'
-            AND (status <> 'cancelled' OR strpos(queue, '\"is_orphaned\":true') > 0)
+        "SELECT id, client_owner, status = 'cancelled', CASE WHEN status = 'cancelled' THEN queue END
+        FROM tasks WHERE id > ?1 AND status <> 'completed' AND (status <> 'cancelled' OR {may_be_orphaned})
             AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = tasks.id) AND {} ORDER BY id LIMIT ?2",
         conditions.join(" AND ")
     );
     (query, asked)
+}
+
+/// Reads a row of [`recipients_query`]. A cancelled task receives events only if the failure of an
+/// ancestor cancelled it, because a retry of that ancestor can continue it.
+fn read_recipient(
+    id: [u8; 16],
+    row: &mut Row<'_>,
+) -> Result<Option<(TaskId, Option<UserId>)>, Failure> {
+    let owner = row.take()?;
+    let is_cancelled: bool = row.take()?;
+    if is_cancelled && !TaskMarker::Orphaned.holds_in(row.cell()?) {
+        return Ok(None);
+    }
+    Ok(Some((TaskId::from_bytes(id), owner)))
 }
 
 async fn callback_secret(
@@ -258,10 +275,16 @@ impl EventStore for SqlStore {
         after: [u8; 16],
         limit: usize,
     ) -> StoreResult<Vec<(TaskId, Option<UserId>)>> {
-        let (query, asked) = recipients_query(recipients, after, limit);
-        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-        self.read(transaction!(|sql| sql.many(&query, &asked, read).await))
-            .await
+        let (query, parameters) = recipients_query(recipients, after, limit);
+        self.read(transaction!(|sql| {
+            let scan = FilteredScan {
+                query: &query,
+                parameters: parameters.clone(),
+                cursor_index: 0,
+            };
+            scan.take(sql, limit, read_recipient).await
+        }))
+        .await
     }
 
     async fn callback_secret(

@@ -1,14 +1,15 @@
 //! Reads tasks and their timelines. Lists load large inputs one by one, so that they cannot fill
 //! the memory.
 
-use muster_actors::ports::store::{Page, PageRequest, TaskFilter};
+use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest, TaskFilter};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TimelineEntry};
 
-use super::columns::{BRIEF, WHOLE, WITHOUT_INPUT, read_task};
-use crate::sql::{Failure, Row, Sql, values};
-use crate::tables::lists::tasks::TaskList;
+use super::columns::{BRIEF, LISTED, WHOLE, WITHOUT_INPUT, read_task};
+use crate::sql::pages;
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::lists::tasks::{RecordFilteredList, TaskList};
 use crate::tables::lists::{self, listed};
 
 /// A page ends once its tasks have this many bytes.
@@ -84,15 +85,53 @@ pub async fn tasks(
     request: &PageRequest,
     has_filter_indexes: bool,
 ) -> Result<Page<Task>, Failure> {
-    let list = lists::tasks::filtered(TaskList::new(sql.dialect(), has_filter_indexes), filter);
-    fill_page(
-        sql,
+    let builder = lists::tasks::filtered(TaskList::new(sql.dialect(), has_filter_indexes), filter);
+    let record_filters = lists::tasks::record_filters(filter);
+
+    let page = if record_filters.is_empty() {
+        let list = builder.build("tasks", &LISTED);
         listed(sql, &list, request, 0, read_task, |task| {
             *task.id.as_bytes()
         })
-        .await?,
-    )
-    .await
+        .await?
+    } else {
+        let list = RecordFilteredList::new(builder, record_filters);
+        Box::pin(record_filtered_page(sql, &list, request)).await?
+    };
+    fill_page(sql, page).await
+}
+
+async fn record_filtered_page(
+    sql: &Sql<'_>,
+    list: &RecordFilteredList,
+    request: &PageRequest,
+) -> Result<Page<Task>, Failure> {
+    // The extra id shows whether another page follows.
+    let ids = list
+        .newest_ids(sql, request.after, request.limit.saturating_add(1))
+        .await?;
+
+    let is_only_page = request.after.is_none() && ids.len() <= request.limit;
+    let total = if is_only_page {
+        ids.len()
+    } else {
+        let count_max = usize::try_from(COUNTED_MAX).unwrap_or(usize::MAX);
+        list.newest_ids(sql, None, count_max).await?.len()
+    };
+    let id_page = pages::page(ids, request.limit, total as u64, |id| *id);
+
+    let query = format!(
+        "SELECT {} FROM tasks WHERE id = ANY(?1) ORDER BY id DESC",
+        *LISTED
+    );
+    let items = sql
+        .many(&query, &[Value::Ids(id_page.items)], read_task)
+        .await?;
+    Ok(Page {
+        items,
+        total: id_page.total,
+        next: id_page.next,
+    })
 }
 
 /// A task's events, oldest first.

@@ -18,6 +18,7 @@ use muster_protocol::base::ids::TaskId;
 
 use self::events::Handover;
 use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::json_markers::TaskMarker;
 
 /// Defines `later`: the task in the SQL expression `task`, and all that follow it in its chain or
 /// in forks.
@@ -137,17 +138,20 @@ pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
 
 async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
     // The lock keeps rows from being handed to a task that another transaction is erasing.
-    let query = "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), coalesce(strpos(queue, '\"is_erased\":true'), 0) > 0
-        FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE";
+    let query = format!(
+        "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), {}
+        FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE",
+        TaskMarker::Erased.select_record_if_marked("queue")
+    );
     let read = |row: &mut Row<'_>| {
         Ok((
             row.take::<TaskId>()?,
             row.take::<bool>()?,
-            row.take::<bool>()?,
+            TaskMarker::Erased.holds_in(row.cell()?),
         ))
     };
 
-    let Some((before, is_fork, is_erased)) = sql.optional(query, &values![retry], read).await?
+    let Some((before, is_fork, is_erased)) = sql.optional(&query, &values![retry], read).await?
     else {
         return Ok(());
     };

@@ -1,13 +1,13 @@
 //! The conditions that select tasks by tag, error and age, for every list of tasks.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
-use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::bulk::Action;
 use muster_protocol::tasks::record::tags::{self, tag_id};
 use muster_protocol::tasks::selection::Selection;
 
 use crate::sql::Value;
+use crate::tables::json_markers::{RecordFilter, TaskMarker};
 
 /// Turns a value into a parameter, and returns its mark.
 pub type Bind<'a> = &'a mut dyn FnMut(Value<'static>) -> String;
@@ -78,51 +78,41 @@ pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<Str
     all
 }
 
-/// A child is continued by its root's retry, a hiring has a retry of its own, and that of an
-/// earlier turn would take its chat back.
+/// Returns the condition that a task in `table` can be retried, provided that its record also
+/// passes [`NOT_ERASED`].
+///
+/// Three kinds of task are left out. A child is continued by its root's retry. A hiring has its own
+/// way to retry. The retry of an earlier turn would rewind its conversation.
 pub fn awaits_retry(table: &str) -> String {
-    // PostgreSQL takes a bare `= 0` for very rare, and would then read and sort all failed tasks.
     format!(
         "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
         AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
-        AND coalesce(strpos({table}.queue, '\"is_erased\":true') = 0, true)
         AND ({table}.conversation IS NULL OR {table}.id = (SELECT head FROM conversations c WHERE c.id = {table}.conversation))"
     )
 }
 
-/// The condition that a task in `table` may have an open question for its owner. It looks for text
-/// in the task's record.
-pub fn asks_owner(table: &str, bind: Bind<'_>) -> String {
-    let for_owner = bind(r#""to":"owner""#.to_owned().into());
-    format!(
-        "{table}.status IN ('pending', 'in_progress') AND strpos({table}.queue, {for_owner}) > 0"
-    )
-}
+/// A task whose input was erased with its conversation cannot be retried.
+pub const NOT_ERASED: RecordFilter = RecordFilter::Except(TaskMarker::Erased);
 
-/// The condition that spares cleanups in a bulk cancellation, which would otherwise end those that
-/// it has just caused. A selection that names a capability means the cleanups of that capability
-/// too.
-pub fn spares_cleanups(table: &str, action: &Action, selection: &Selection) -> Option<String> {
-    (matches!(action, Action::Cancel) && selection.tags.get(tags::CAPABILITY).is_none())
-        .then(|| format!("coalesce(strpos({table}.queue, '{{\"cleanup_of\":') <> 1, true)"))
-}
-
-/// The condition that an action can still be done to a task in `table`.
-pub fn admits(table: &str, action: &Action, bind: Bind<'_>) -> String {
-    let is_open = format!("{table}.status IN ('pending', 'in_progress')");
+/// Returns the condition that a bulk action can still be applied to a task in `table`, provided
+/// that its record also passes [`record_filter`].
+pub fn admits(table: &str, action: &Action) -> String {
     match action {
         Action::Retry => awaits_retry(table),
-        Action::Cancel => is_open,
-        Action::Answer(answer) => {
-            // How an `OpenQuestion` begins in the task's record.
-            let open = format!(
-                "{{\"question\":{{\"id\":{},",
-                Json::of(&answer.question).as_str()
-            );
-            format!(
-                "{is_open} AND strpos({table}.queue, {}) > 0",
-                bind(open.into())
-            )
+        Action::Cancel | Action::Answer(_) => {
+            format!("{table}.status IN ('pending', 'in_progress')")
         }
+    }
+}
+
+/// Returns what a bulk action requires of the records of the selected tasks.
+pub fn record_filter(action: &Action, selection: &Selection) -> Option<RecordFilter> {
+    match action {
+        Action::Retry => Some(NOT_ERASED),
+        Action::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
+        // A selection that names a capability includes the cleanups with that capability.
+        Action::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => None,
+        // Otherwise a bulk cancellation would cancel the cleanups that it has just caused.
+        Action::Cancel => Some(RecordFilter::Except(TaskMarker::Cleanup)),
     }
 }

@@ -9,7 +9,9 @@ use muster_protocol::webhooks::WebhookEvent;
 
 use super::reads;
 use crate::SqlStore;
+use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::tables::json_markers::TaskMarker;
 use crate::tables::webhooks;
 
 fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
@@ -37,16 +39,34 @@ pub async fn left_alone(
     after: Option<TaskId>,
     limit: usize,
 ) -> Result<Vec<UnattendedTask>, Failure> {
-    let list = "SELECT t.id, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0)), 0::bigint
+    let query = format!(
+        "SELECT t.id, {}, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0))
         FROM tasks t JOIN agents a ON a.id = t.provider
-        WHERE t.status IN ('pending', 'in_progress') AND t.id > ?1 AND t.updated_at < ?2
+        WHERE t.status IN ('pending', 'in_progress') AND t.id > ?1 AND t.updated_at < ?3
             AND t.provider <> ?4 AND NOT EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND (w.lane <> t.provider OR w.phase IN ('delayed', 'parked')))
-            AND coalesce(strpos(t.queue, 'paused_at'), 0) = 0
-        AND coalesce(a.last_seen_at, 0) < ?2
+            AND coalesce(a.last_seen_at, 0) < ?3
             AND NOT EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
-        ORDER BY t.id LIMIT ?3";
-    sql.many(list, &values![from(after), before, limit, NOBODY], read)
-        .await
+        ORDER BY t.id LIMIT ?2",
+        TaskMarker::Paused.select_record_if_marked("t.queue")
+    );
+    let scan = FilteredScan {
+        query: &query,
+        parameters: Vec::from(values![from(after), limit, before, NOBODY]),
+        cursor_index: 0,
+    };
+
+    let read_unless_paused = |id, row: &mut Row<'_>| {
+        if TaskMarker::Paused.holds_in(row.cell()?) {
+            return Ok(None);
+        }
+        Ok(Some(UnattendedTask {
+            task: TaskId::from_bytes(id),
+            provider: row.take()?,
+            since: row.take()?,
+            chunks: 0,
+        }))
+    };
+    scan.take(sql, limit, read_unless_paused).await
 }
 
 /// Tasks marked as stalled.

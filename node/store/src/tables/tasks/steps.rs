@@ -20,8 +20,10 @@ use super::{cleanups, retries};
 use crate::SqlStore;
 use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
 use crate::damage::Damage;
+use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::pages::{self, before, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::json_markers::{self, TaskMarker};
 
 const PAGE_RECORDS_MAX: usize = 1_000;
 /// A page ends with the record that passes this size.
@@ -188,20 +190,41 @@ async fn parked(
     owner: Option<UserId>,
     request: &PageRequest,
 ) -> Result<Page<Task>, Failure> {
-    let list = format!(
-        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT w.id FROM work w WHERE w.id < ?3 AND w.phase <> 'claimed'
-            AND (SELECT strpos(queue, '\"workers\"') > 0 AND (client_owner = ?2 OR strpos(queue, ?1) > 0) FROM tasks t WHERE t.id = w.id)
-            ORDER BY w.id DESC LIMIT ?4)) ORDER BY id DESC",
+    let may_have_workers = TaskMarker::HasWorkers.preselect("queue");
+    let may_name_agent = json_markers::preselect("queue", "?1");
+    let query = format!(
+        "SELECT id, {} FROM tasks WHERE id = ANY(ARRAY(SELECT w.id FROM work w WHERE w.id < ?3 AND w.phase <> 'claimed'
+            AND (SELECT {may_have_workers} AND (client_owner = ?2 OR {may_name_agent}) FROM tasks t WHERE t.id = w.id)
+            ORDER BY w.id DESC LIMIT ?4)) ORDER BY 1 DESC",
         *WITHOUT_INPUT
     );
+    let scan = FilteredScan {
+        query: &query,
+        parameters: Vec::from(values![
+            agent.to_string(),
+            owner,
+            before(request),
+            page_rows(request)
+        ]),
+        cursor_index: 2,
+    };
 
-    let asked = values![
-        agent.to_string(),
-        owner,
-        before(request),
-        page_rows(request)
-    ];
-    let tasks = sql.many(&list, &asked, read_task).await?;
+    let read_if_listed = |_, row: &mut Row<'_>| {
+        let task = read_task(row)?;
+        let Some(record) = &task.queue else {
+            return Ok(None);
+        };
+
+        let is_owners_task = owner.is_some() && task.client_owner == owner;
+        let mut allowed_agents = record.terms.agents.iter().flatten();
+        let names_agent = record.workers.contains(&agent) || allowed_agents.any(|id| *id == agent);
+        let is_listed = TaskMarker::HasWorkers.holds_for(record) && (is_owners_task || names_agent);
+        Ok(is_listed.then_some(task))
+    };
+    let tasks = scan
+        .take(sql, request.limit.saturating_add(1), read_if_listed)
+        .await?;
+
     let total = tasks.len().min(request.limit) as u64;
     Ok(pages::page(tasks, request.limit, total, |task| {
         *task.id.as_bytes()

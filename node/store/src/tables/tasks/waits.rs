@@ -28,6 +28,7 @@ use crate::logs::reading::Log;
 use crate::logs::rows;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::json_markers::TaskMarker;
 use crate::tables::streams;
 
 /// Takes the place of a damaged part of the server.
@@ -265,14 +266,20 @@ async fn separately_retried_descendant(
     let stored = reads::without_input(sql, root).await?;
     // The end of a task that has not completed marks all of its open children as cancelled, so any
     // other has joined it since.
-    let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
+    let query = format!(
+        "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
             WHERE tree.ended_at IS NOT NULL AND c.status <> 'completed')
-        SELECT id, (SELECT state FROM work WHERE work.id = tree.id) FROM tree
-        WHERE ended_at IS NULL AND (SELECT strpos(queue, 'retry_of') FROM tasks WHERE tasks.id = tree.id) > 0";
+        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = tree.id), (SELECT state FROM work WHERE work.id = tree.id) FROM tree
+        WHERE ended_at IS NULL AND (SELECT {} FROM tasks WHERE tasks.id = tree.id)",
+        TaskMarker::Retry.preselect("queue")
+    );
 
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
+        if !TaskMarker::Retry.holds_in(row.cell()?) {
+            return Ok(None);
+        }
         Ok(damaged::work(row.cell()?, id)?
             .cancellation
             .is_none()
@@ -280,7 +287,7 @@ async fn separately_retried_descendant(
     };
     let found = sql
         .many(
-            query,
+            &query,
             &[Value::ids(stored.predecessors().chain([root]))],
             read,
         )

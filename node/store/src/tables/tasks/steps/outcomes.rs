@@ -20,6 +20,7 @@ use super::PAGE_BYTES;
 use crate::damage::Damage;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::{damaged, reads};
 
 /// A part may have megabytes.
@@ -62,11 +63,21 @@ async fn ended_children_values(
 }
 
 pub async fn is_kept_child(sql: &Sql<'_>, child: TaskId, worker: AgentId) -> Result<bool, Failure> {
-    let held = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
-        WHERE provider = ?1 AND status = 'in_progress' AND strpos(queue, 'retry_of') > 0";
-    let retries: Vec<TaskId> = sql.many(held, &values![worker], |row| row.take()).await?;
+    let claimed_retries = format!(
+        "SELECT id, queue FROM tasks INDEXED BY tasks_by_provider_status
+        WHERE provider = ?1 AND status = 'in_progress' AND {}",
+        TaskMarker::Retry.preselect("queue")
+    );
+    let read_if_retry = |row: &mut Row<'_>| {
+        let id: TaskId = row.take()?;
+        Ok(TaskMarker::Retry.holds_in(row.cell()?).then_some(id))
+    };
+    let retries = sql
+        .many(&claimed_retries, &values![worker], read_if_retry)
+        .await?;
+
     let query = format!("SELECT 1 FROM {ENDED_CHILDREN}");
-    for retry in retries {
+    for retry in retries.into_iter().flatten() {
         let asked = ended_children_values(sql, retry, vec![child]).await?;
         if sql.exists(&query, &asked).await? {
             return Ok(true);

@@ -1,0 +1,57 @@
+//! Fills a page from a query whose rows are filtered again in Rust.
+//!
+//! Callers take a short page for the end of a list. So the query is repeated from its last row
+//! until enough rows have passed the filter, or none are left.
+
+use super::{Failure, Row, Sql, Value};
+
+/// The smallest batch. It keeps a long run of rejected rows from costing one query for each row.
+const BATCH_ROWS_MIN: usize = 32;
+/// The largest batch. PostgreSQL sends a whole result at once, and rows may contain documents.
+const BATCH_ROWS_MAX: usize = 250;
+
+/// A query that is ordered by its first column, which is an id.
+pub struct FilteredScan<'a> {
+    pub query: &'a str,
+    pub parameters: Vec<Value<'static>>,
+    /// The index in `parameters` of the id after which the rows start. The next parameter is the
+    /// query's `LIMIT`, which the scan overwrites.
+    pub cursor_index: usize,
+}
+
+impl FilteredScan<'_> {
+    /// Returns the first `count` rows that `accept` turns into an item. It receives each row's id,
+    /// and reads the remaining columns.
+    pub async fn take<T: Send>(
+        mut self,
+        sql: &Sql<'_>,
+        count: usize,
+        accept: impl Fn([u8; 16], &mut Row<'_>) -> Result<Option<T>, Failure> + Send + Sync,
+    ) -> Result<Vec<T>, Failure> {
+        let read_row = |row: &mut Row<'_>| {
+            let id: [u8; 16] = row.take()?;
+            Ok((id, accept(id, row)?))
+        };
+
+        let mut items = Vec::new();
+        while items.len() < count {
+            let batch_rows = (count - items.len()).clamp(BATCH_ROWS_MIN, BATCH_ROWS_MAX);
+            self.parameters[self.cursor_index + 1] = batch_rows.into();
+            let rows = sql
+                .many_with(self.query, &self.parameters, &read_row)
+                .await?;
+
+            let is_last_batch = rows.len() < batch_rows;
+            for (id, item) in rows {
+                self.parameters[self.cursor_index] = id.into();
+                items.extend(item);
+            }
+            if is_last_batch {
+                break;
+            }
+        }
+
+        items.truncate(count);
+        Ok(items)
+    }
+}

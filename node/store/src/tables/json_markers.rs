@@ -1,0 +1,229 @@
+//! Every text search in a JSON column. A tidy test forbids such searches in other files.
+//!
+//! A *marker* is a piece of text that a stored document contains whenever some condition holds for
+//! it. The reverse is not true, because users' own JSON is embedded in the documents, such as the
+//! schema of a question. A search therefore only preselects rows, and the parsed document decides.
+//! A query with a `LIMIT` uses [`crate::sql::filtered_scan`], so that false matches do not shorten
+//! its page.
+//!
+//! The databases' JSON functions are not used, because one damaged row would fail the whole query.
+//! Each marker lies within one field, so the order of the fields does not matter.
+
+use std::collections::BTreeMap;
+
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::json::Json;
+use muster_protocol::tasks::record::questions::Respondent;
+use muster_protocol::tasks::record::terms::QueueRecord;
+
+use crate::sql::Value;
+use crate::sql::row::Cell;
+
+/// Returns the SQL condition that the JSON in `column` contains the marker in an SQL expression.
+/// The caller must check each matching row against its parsed document.
+pub fn preselect(column: &str, marker: &str) -> String {
+    format!("strpos({column}, {marker}) > 0")
+}
+
+/// Parses `tasks.queue`. Returns `None` if the task has no record, or if the record is damaged.
+pub fn parse_record(cell: Cell<'_>) -> Option<QueueRecord> {
+    match cell {
+        Cell::Null => None,
+        _ => serde_json::from_slice(cell.bytes()).ok(),
+    }
+}
+
+/// A fact about a task that is stored only in its record, the JSON column `tasks.queue`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskMarker {
+    /// The task has an open question that only its owner may answer.
+    AsksOwner,
+    /// The task cleans up after another task.
+    Cleanup,
+    /// The task's content was erased with its conversation.
+    Erased,
+    /// The task is a turn that was made from steering messages.
+    FollowUp,
+    /// A worker has claimed the task at least once.
+    HasWorkers,
+    /// The task is a turn whose message only the worker sees.
+    Instruction,
+    /// The task was cancelled because an ancestor failed.
+    Orphaned,
+    /// The task's deadline is suspended.
+    Paused,
+    /// The task is a retry of another task.
+    Retry,
+    /// Each claim of the task wakes its parent.
+    WakesParent,
+}
+
+impl TaskMarker {
+    #[cfg(test)]
+    pub const ALL: [Self; 10] = [
+        Self::AsksOwner,
+        Self::Cleanup,
+        Self::Erased,
+        Self::FollowUp,
+        Self::HasWorkers,
+        Self::Instruction,
+        Self::Orphaned,
+        Self::Paused,
+        Self::Retry,
+        Self::WakesParent,
+    ];
+
+    /// The text that a record contains if the fact holds.
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::AsksOwner => r#""to":"owner""#,
+            Self::Cleanup => r#""cleanup_of":"#,
+            Self::Erased => r#""is_erased":true"#,
+            Self::FollowUp => r#""is_follow_up":true"#,
+            Self::HasWorkers => r#""workers":"#,
+            Self::Instruction => r#""is_instruction":true"#,
+            Self::Orphaned => r#""is_orphaned":true"#,
+            Self::Paused => r#""paused_at":"#,
+            Self::Retry => r#""retry_of":"#,
+            Self::WakesParent => r#""wakes_parent":true"#,
+        }
+    }
+
+    pub fn holds_for(self, record: &QueueRecord) -> bool {
+        match self {
+            Self::AsksOwner => record
+                .waits
+                .questions()
+                .any(|question| !question.admits(Respondent::Client)),
+            Self::Cleanup => record.cleanup_of.is_some(),
+            Self::Erased => record.is_erased,
+            Self::FollowUp => record.is_follow_up,
+            Self::HasWorkers => !record.workers.is_empty(),
+            Self::Instruction => record.is_instruction,
+            Self::Orphaned => record.waits.is_orphaned,
+            Self::Paused => record.waits.paused_at.is_some(),
+            Self::Retry => record.retry_of.is_some(),
+            Self::WakesParent => record.wakes_parent,
+        }
+    }
+
+    /// Returns the SQL condition that the fact may hold for the record in `column`.
+    pub fn preselect(self, column: &str) -> String {
+        preselect(column, &format!("'{}'", self.text()))
+    }
+
+    /// Returns an SQL expression for [`Self::holds_in`]. It is the record in `column` if that
+    /// contains the marker, and NULL otherwise, so that most records are neither sent nor parsed.
+    pub fn select_record_if_marked(self, column: &str) -> String {
+        format!("CASE WHEN {} THEN {column} END", self.preselect(column))
+    }
+
+    /// Returns whether the fact holds for the record in a cell. No fact holds for a damaged record.
+    pub fn holds_in(self, cell: Cell<'_>) -> bool {
+        parse_record(cell).is_some_and(|record| self.holds_for(&record))
+    }
+}
+
+/// A filter of a task list that depends on each task's record.
+#[derive(Clone, Debug)]
+pub enum RecordFilter {
+    Only(TaskMarker),
+    Except(TaskMarker),
+    /// Keeps the tasks that have an open question with this id.
+    OpenQuestion(String),
+}
+
+impl RecordFilter {
+    /// Returns an SQL condition that holds for all rows that pass the filter, unless no row can be
+    /// ruled out by its text. `bind` turns a value into a parameter.
+    pub fn preselect(
+        &self,
+        column: &str,
+        bind: impl FnOnce(Value<'static>) -> String,
+    ) -> Option<String> {
+        match self {
+            Self::Only(marker) => Some(marker.preselect(column)),
+            Self::Except(_) => None,
+            Self::OpenQuestion(id) => Some(preselect(column, &bind(question_marker(id).into()))),
+        }
+    }
+
+    /// Returns the SQL expression whose value [`Self::accepts`] takes.
+    pub fn select_record(&self, column: &str) -> String {
+        match self {
+            Self::Except(marker) => marker.select_record_if_marked(column),
+            Self::Only(_) | Self::OpenQuestion(_) => column.to_owned(),
+        }
+    }
+
+    pub fn accepts(&self, cell: Cell<'_>) -> bool {
+        match self {
+            Self::Only(marker) => marker.holds_in(cell),
+            Self::Except(marker) => !marker.holds_in(cell),
+            Self::OpenQuestion(id) => parse_record(cell)
+                .is_some_and(|record| record.waits.questions().any(|open| open.id == *id)),
+        }
+    }
+}
+
+/// The marker in `tasks.queue` of an open question with this id.
+pub fn question_marker(question_id: &str) -> String {
+    format!(r#""id":{}"#, Json::of(question_id).as_str())
+}
+
+/// The marker in `negotiations.offers` of an offer by this agent.
+pub fn offer_marker(agent: AgentId) -> String {
+    format!(r#""agent_id":"{agent}""#)
+}
+
+/// The marker in `teams.body` of a vote that this agent has opened.
+pub fn vote_marker(agent: AgentId) -> String {
+    format!(r#""opened_by":"{agent}""#)
+}
+
+/// The marker in `teams.body` of the idempotency key with which the team was created.
+pub fn creation_key_marker(key_hash: u64) -> String {
+    format!(r#""created_with":{key_hash}"#)
+}
+
+/// Returns whether the server wrote `id` into the data of a webhook event, as opposed to a user who
+/// mentions it in a task's input, for example. The id itself is the marker in `deliveries.data`.
+///
+/// Damaged data counts as a reference, so that an erasure does not leave it behind.
+pub fn event_refers_to(data: &[u8], id: &str) -> bool {
+    const OTHER_ID_FIELDS: [&str; 5] = ["id", "agent_a", "agent_b", "reference", "retry_of"];
+
+    // The data has an object for each record that the event is about, such as `task` or `payment`.
+    let Ok(records) = serde_json::from_slice::<BTreeMap<String, Json>>(data) else {
+        return true;
+    };
+
+    for record in records.values() {
+        let fields: BTreeMap<String, Json> = record.parse().unwrap_or_default();
+        for (name, value) in fields {
+            let is_id_field = name.ends_with("_id") || OTHER_ID_FIELDS.contains(&name.as_str());
+            if is_id_field && value.as_str().contains(id) {
+                return true;
+            }
+        }
+    }
+
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_event_refers_only_to_the_ids_that_the_server_wrote() {
+        let data = br#"{"output_omitted":false,"task":{"id":"own","parent_task_id":"parent",
+            "capability":"in-text","input":{"id":"in-json","task_id":"in-json"}}}"#;
+
+        assert!(event_refers_to(data, "own"));
+        assert!(event_refers_to(data, "parent"));
+        assert!(!event_refers_to(data, "in-text"));
+        assert!(!event_refers_to(data, "in-json"));
+        assert!(event_refers_to(br#"{"task":{"id":"own","#, "own"));
+    }
+}
