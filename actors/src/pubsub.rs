@@ -1,10 +1,13 @@
-//! Topics and their subscribers, sharded by topic name. A shard takes all pending publications and
-//! writes them directly to each subscriber's connection, one write per topic.
+//! Publish and subscribe, sharded by topic name. Each shard is an actor that takes all pending
+//! publications and writes them directly to each subscriber's connection, with one write for each
+//! topic.
 //!
-//! The tables outlive the shard's actor, so a crash loses only the current batch.
+//! The subscriber tables outlive the shard's actor, so a crash loses only the publications that
+//! were being delivered.
 //!
-//! In a cluster each node announces the topics it has subscribers for, and a publication goes only
-//! to those nodes. A subscription is complete once the other nodes know of it.
+//! In a cluster, each node announces the topics for which it has subscribers (its *interests*), and
+//! a publication is sent only to the interested nodes. A subscription is complete once the other
+//! nodes have acknowledged the announcement.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -32,7 +35,7 @@ use crate::runtime::supervisor::ChildSpec;
 use crate::runtime::worker;
 use crate::runtime::worker::Worker;
 
-/// Commands that may wait in front of one shard; further publications are dropped and counted.
+/// The capacity of one shard's inbox. Further publications are dropped and counted in a metric.
 const INBOX_COMMANDS_MAX: usize = 262_144;
 
 pub struct PubSub {
@@ -47,7 +50,8 @@ pub struct PubSub {
 #[derive(Default)]
 struct Table {
     interests: Interests,
-    /// Joins waiting for all peers to acknowledge a topic. Bounded by the number of sockets.
+    /// The subscriptions that are waiting for all peers to acknowledge their topic. The size is
+    /// bounded by the number of sockets.
     waiting: HashMap<SmolStr, Vec<oneshot::Sender<()>>>,
 }
 
@@ -58,13 +62,13 @@ pub trait Listener: Send + Sync + 'static {
 
     /// Handles a batch of events in order.
     fn hear_all(&self, events: &[(Cow<'static, str>, Json)]) {
-        events
-            .iter()
-            .for_each(|(event, payload)| self.hear(event, payload));
+        for (event, payload) in events {
+            self.hear(event, payload);
+        }
     }
 }
 
-/// A listener, keyed by its outlet's id.
+/// A listener and the id under which it has subscribed.
 struct Listening {
     outlet: OutletId,
     listener: Arc<dyn Listener>,
@@ -83,7 +87,7 @@ impl OfOutlet for Listening {
 }
 
 struct Shard {
-    /// Subscriptions that are still in the inbox.
+    /// The number of subscriptions that are still waiting in the inbox.
     subscribing: AtomicUsize,
     inbox: Inbox<Command>,
     topics: Mutex<HashMap<SmolStr, Roster<Arc<Outlet>>>>,
@@ -123,8 +127,8 @@ impl Drop for Subscription {
         let topic = std::mem::take(&mut self.topic);
         if self.pubsub.is_clustered {
             let mut table = self.pubsub.interests.lock();
-            let (unwanted, was_last) = table.interests.release(&topic);
-            self.pubsub.tell(unwanted);
+            let (announcements, was_last) = table.interests.release(&topic);
+            self.pubsub.tell(announcements);
             if was_last {
                 table.waiting.remove(&topic);
             }
@@ -136,7 +140,7 @@ impl Drop for Subscription {
         };
 
         // The inbox is closed only during shutdown.
-        let _closed = self.pubsub.shard(&topic).inbox.push_always(command);
+        let _ = self.pubsub.shard(&topic).inbox.push_always(command);
     }
 }
 
@@ -162,67 +166,76 @@ impl PubSub {
         }
     }
 
-    /// One child spec per shard.
+    /// Returns one child spec for each shard.
     pub fn children(&self) -> impl Iterator<Item = ChildSpec> {
         self.shards.iter().map(worker::child)
     }
 
-    /// Subscribes an outlet. It receives everything published on any node after this returns,
-    /// except that suspect nodes may not know of the subscription yet.
-    pub async fn subscribe(self: &Arc<Self>, topic: &str, outlet: &Arc<Outlet>) -> Subscription {
+    /// Subscribes to a topic. The subscriber receives everything that is published on any node
+    /// after this call returns. The exception is a node that is suspected to be down, which may not
+    /// know of the subscription yet.
+    pub async fn subscribe(
+        self: &Arc<Self>,
+        topic: &str,
+        subscriber: &Arc<Outlet>,
+    ) -> Subscription {
         let topic = SmolStr::from(topic);
         let command = Command::Subscribe {
             topic: topic.clone(),
-            outlet: outlet.clone(),
+            outlet: subscriber.clone(),
         };
-        self.enter(topic, outlet.id(), command).await
+        self.enter(topic, subscriber.id(), command).await
     }
 
-    /// Like [`Self::subscribe`], but events go to `listener` instead of the outlet.
+    /// Like [`Self::subscribe`], but passes the events to `listener` instead of writing them to a
+    /// connection.
     pub async fn listen(
         self: &Arc<Self>,
         topic: impl Into<SmolStr>,
-        outlet: OutletId,
+        subscriber_id: OutletId,
         listener: Arc<dyn Listener>,
     ) -> Subscription {
         let topic: SmolStr = topic.into();
         let command = Command::Listen {
             topic: topic.clone(),
-            listening: Listening { outlet, listener },
+            listening: Listening {
+                outlet: subscriber_id,
+                listener,
+            },
         };
-        self.enter(topic, outlet, command).await
+        self.enter(topic, subscriber_id, command).await
     }
 
     async fn enter(
         self: &Arc<Self>,
         topic: SmolStr,
-        outlet: OutletId,
+        subscriber_id: OutletId,
         command: Command,
     ) -> Subscription {
         let shard = self.shard(&topic);
         shard.subscribing.fetch_add(1, Ordering::SeqCst);
-        let _closed = shard.inbox.push_always(command);
-        let waits = if self.is_clustered {
+        let _ = shard.inbox.push_always(command);
+
+        let mut acknowledgement = None;
+        if self.is_clustered {
             let mut table = self.interests.lock();
-            let (wanted, known) = table.interests.want(&topic);
-            self.tell(wanted);
-            (!known).then(|| {
+            let (announcements, is_acknowledged) = table.interests.want(&topic);
+            self.tell(announcements);
+            if !is_acknowledged {
                 let (sender, receiver) = oneshot::channel();
                 table.waiting.entry(topic.clone()).or_default().push(sender);
-                receiver
-            })
-        } else {
-            None
-        };
+                acknowledgement = Some(receiver);
+            }
+        }
 
         let subscription = Subscription {
             pubsub: self.clone(),
             topic,
-            outlet,
+            outlet: subscriber_id,
         };
-        if let Some(known) = waits {
-            // The sender is never dropped unanswered while the topic has a subscriber.
-            let _known = known.await;
+        if let Some(acknowledgement) = acknowledgement {
+            // The sender is never dropped without a signal while the topic has a subscriber.
+            let _ = acknowledgement.await;
         }
         subscription
     }
@@ -270,7 +283,7 @@ impl PubSub {
         nodes.len()
     }
 
-    /// The other nodes with subscribers to a topic.
+    /// Returns the other nodes that have announced subscribers to a topic.
     #[must_use]
     pub fn wanted_by(&self, topic: &str) -> Vec<NodeKey> {
         if self.is_clustered {
@@ -288,14 +301,14 @@ impl PubSub {
         }
     }
 
-    /// False only if nobody would receive a publication.
+    /// Returns `false` only if it is certain that no subscriber would receive a publication.
     #[must_use]
     pub fn may_have_subscribers(&self, topic: &str) -> bool {
         self.shard(topic).may_have_subscribers(topic) || !self.recipients(topic).is_empty()
     }
 
-    /// Whether a topic has local subscribers, or a peer has announced some. An agent's topic may be
-    /// announced a second late.
+    /// Returns whether a topic has local subscribers or a peer has announced subscribers. The
+    /// announcement of an agent's topic may be up to a second late.
     #[must_use]
     pub fn has_subscribers(&self, topic: &str) -> bool {
         let shard = self.shard(topic);
@@ -307,9 +320,10 @@ impl PubSub {
     /// Sends all subscribed topics to a node that has joined or may have lost messages.
     pub fn node_up(&self, node: &NodeKey) {
         let mut table = self.interests.lock();
-        let all = table.interests.tell_all(node);
+        let interests = table.interests.tell_all(node);
         self.tell(
-            all.into_iter()
+            interests
+                .into_iter()
                 .map(|interest| (node.clone(), interest))
                 .collect(),
         );
@@ -317,8 +331,8 @@ impl PubSub {
 
     pub fn node_down(&self, node: &NodeKey) {
         let mut table = self.interests.lock();
-        let known = table.interests.down(node);
-        table.answer(known);
+        let acknowledged_topics = table.interests.down(node);
+        table.answer(acknowledged_topics);
     }
 
     /// Applies changes to a peer's subscribed topics.
@@ -331,7 +345,7 @@ impl PubSub {
 
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.
-            let _gone = self.cluster.send(
+            let _ = self.cluster.send(
                 node,
                 Message::InterestNoted {
                     token: interest.token,
@@ -344,8 +358,8 @@ impl PubSub {
     /// Handles a peer's acknowledgement of this node's topics.
     pub fn node_noted(&self, node: &NodeKey, token: u64, knows_wildcard: bool) {
         let mut table = self.interests.lock();
-        let known = table.interests.noted(node, token, knows_wildcard);
-        table.answer(known);
+        let acknowledged_topics = table.interests.noted(node, token, knows_wildcard);
+        table.answer(acknowledged_topics);
     }
 
     /// Delivers a peer's publication.
@@ -357,7 +371,8 @@ impl PubSub {
         self.publish_here(topic, event, payload);
     }
 
-    /// Call once a second. Announces the topics that the wildcard has stood in for.
+    /// Announces the topics that were so far covered only by this node's temporary wildcard
+    /// subscription to all agents' topics. This must be called once a second.
     pub fn every_second(&self) {
         let mut table = self.interests.lock();
         self.tell(table.interests.second_passed());
@@ -367,21 +382,19 @@ impl PubSub {
     pub fn publish_here(&self, topic: SmolStr, event: Cow<'static, str>, payload: Json) {
         self.metrics.published.inc();
         let shard = self.shard(&topic);
-        if shard
-            .inbox
-            .push(Command::Publish {
-                topic,
-                event,
-                payload,
-            })
-            .is_err()
-        {
+        let command = Command::Publish {
+            topic,
+            event,
+            payload,
+        };
+        if shard.inbox.push(command).is_err() {
             self.metrics.publications_dropped.inc();
             tracing::warn!("a broadcast was dropped because the delivery queue is full");
         }
     }
 
-    /// Updates the set of suspect nodes, which joins do not wait for.
+    /// Updates the set of nodes that are suspected to be down. New subscriptions do not wait for
+    /// acknowledgements from those nodes.
     pub fn members_changed(&self, members: &Members) {
         let suspects: BTreeSet<NodeKey> = members
             .nodes
@@ -390,14 +403,15 @@ impl PubSub {
             .map(|member| member.key.clone())
             .collect();
         let mut table = self.interests.lock();
-        let known = table.interests.suspects(&suspects);
-        table.answer(known);
+        let acknowledged_topics = table.interests.suspects(&suspects);
+        table.answer(acknowledged_topics);
     }
 
     fn tell(&self, interests: Vec<(NodeKey, Interest)>) {
         for (node, interest) in interests {
-            // A node that is going down gets the full set when it returns.
-            let _gone = self.cluster.send(&node, Message::Interest(interest));
+            // Sending fails if the node is going down. That node receives all topics again when it
+            // returns.
+            let _ = self.cluster.send(&node, Message::Interest(interest));
         }
     }
 
@@ -410,20 +424,20 @@ impl PubSub {
 }
 
 impl Table {
-    fn answer(&mut self, known: Vec<SmolStr>) {
-        for waiting in known
-            .iter()
-            .filter_map(|topic| self.waiting.remove(topic))
-            .flatten()
-        {
-            // Fails only if the subscriber has left.
-            let _left = waiting.send(());
+    /// Wakes the subscriptions that were waiting for these topics to be acknowledged.
+    fn answer(&mut self, acknowledged_topics: Vec<SmolStr>) {
+        for topic in &acknowledged_topics {
+            for sender in self.waiting.remove(topic).unwrap_or_default() {
+                // Sending fails only if the subscriber has left.
+                let _ = sender.send(());
+            }
         }
     }
 }
 
 impl Shard {
-    /// Never waits: the shard holds these locks while it delivers.
+    /// The shard holds these locks while it delivers. This method therefore does not wait for a
+    /// lock, and assumes that there are subscribers if a lock is taken.
     fn may_have_subscribers(&self, topic: &str) -> bool {
         self.subscribing.load(Ordering::SeqCst) > 0
             || self
@@ -439,7 +453,7 @@ impl Shard {
     fn work(&self) {
         let commands = self.inbox.take();
         let mut topics = self.topics.lock();
-        let mut waiting: HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>> = HashMap::new();
+        let mut pending_events: HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>> = HashMap::new();
         for command in commands {
             match command {
                 Command::Publish {
@@ -447,28 +461,40 @@ impl Shard {
                     event,
                     payload,
                 } => {
-                    waiting.entry(topic).or_default().push((event, payload));
+                    pending_events
+                        .entry(topic)
+                        .or_default()
+                        .push((event, payload));
                 }
-                Command::Subscribe { topic, outlet } => {
-                    self.deliver(&mut topics, &mut waiting, &topic);
-                    topics.entry(topic).or_default().insert(outlet);
+                Command::Subscribe {
+                    topic,
+                    outlet: subscriber,
+                } => {
+                    self.deliver(&mut topics, &mut pending_events, &topic);
+                    topics.entry(topic).or_default().insert(subscriber);
                     self.subscribing.fetch_sub(1, Ordering::SeqCst);
                 }
-                Command::Listen { topic, listening } => {
-                    self.deliver(&mut topics, &mut waiting, &topic);
+                Command::Listen {
+                    topic,
+                    listening: listener,
+                } => {
+                    self.deliver(&mut topics, &mut pending_events, &topic);
                     self.listening
                         .lock()
                         .entry(topic)
                         .or_default()
-                        .insert(listening);
+                        .insert(listener);
                     self.subscribing.fetch_sub(1, Ordering::SeqCst);
                 }
-                Command::Unsubscribe { topic, outlet } => {
-                    self.deliver(&mut topics, &mut waiting, &topic);
-                    self.stop_listening(&topic, outlet);
-                    if let Some(outlets) = topics.get_mut(&topic) {
-                        outlets.remove(outlet);
-                        if outlets.is_empty() {
+                Command::Unsubscribe {
+                    topic,
+                    outlet: subscriber,
+                } => {
+                    self.deliver(&mut topics, &mut pending_events, &topic);
+                    self.stop_listening(&topic, subscriber);
+                    if let Some(subscribers) = topics.get_mut(&topic) {
+                        subscribers.remove(subscriber);
+                        if subscribers.is_empty() {
                             topics.remove(&topic);
                         }
                     }
@@ -476,50 +502,51 @@ impl Shard {
             }
         }
 
-        for topic in waiting.keys().cloned().collect::<Vec<_>>() {
-            self.deliver(&mut topics, &mut waiting, &topic);
+        for topic in pending_events.keys().cloned().collect::<Vec<_>>() {
+            self.deliver(&mut topics, &mut pending_events, &topic);
         }
     }
 
-    fn stop_listening(&self, topic: &SmolStr, outlet: OutletId) {
-        let mut listening = self.listening.lock();
-        let left = listening
+    fn stop_listening(&self, topic: &SmolStr, subscriber_id: OutletId) {
+        let mut listeners = self.listening.lock();
+        let removed = listeners
             .get_mut(topic)
-            .and_then(|listening| listening.remove(outlet));
-        if listening.get(topic).is_some_and(Roster::is_empty) {
-            listening.remove(topic);
+            .and_then(|listeners| listeners.remove(subscriber_id));
+        if listeners.get(topic).is_some_and(Roster::is_empty) {
+            listeners.remove(topic);
         }
-        drop(listening);
-        // Drop the listener outside the lock.
-        drop(left);
+        drop(listeners);
+        // The listener is dropped after the lock is released.
+        drop(removed);
     }
 
-    /// Flushes a topic's pending events. Runs before its subscribers change, so each gets exactly
-    /// its own events.
+    /// Delivers a topic's pending events. This runs before each change to the topic's subscribers,
+    /// so that a subscriber receives exactly the events that were published during its
+    /// subscription.
     fn deliver(
         &self,
         topics: &mut HashMap<SmolStr, Roster<Arc<Outlet>>>,
-        waiting: &mut HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>>,
+        pending_events: &mut HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>>,
         topic: &SmolStr,
     ) {
-        let Some(events) = waiting.remove(topic) else {
+        let Some(events) = pending_events.remove(topic) else {
             return;
         };
 
-        if let Some(listening) = self.listening.lock().get(topic) {
-            for one in listening.iter() {
-                one.listener.hear_all(&events);
+        if let Some(listeners) = self.listening.lock().get(topic) {
+            for entry in listeners.iter() {
+                entry.listener.hear_all(&events);
             }
         }
 
-        let Some(outlets) = topics.get_mut(topic) else {
+        let Some(subscribers) = topics.get_mut(topic) else {
             return;
         };
 
         if events.iter().any(|(name, _)| name == event::CLOSE) {
             // This event name is reserved for `dismiss`.
-            outlets.retain_mut(|outlet| {
-                outlet.close();
+            subscribers.retain_mut(|subscriber| {
+                subscriber.close();
                 false
             });
             return;
@@ -529,35 +556,35 @@ impl Shard {
             .iter()
             .map(|(event, payload)| (&**event, payload.clone()))
             .collect();
-        broadcast(without_part(topic), events, outlets, &self.metrics);
+        broadcast(without_part(topic), events, subscribers, &self.metrics);
     }
 }
 
-/// Sends events with one write per outlet. Removes closed outlets, and closes connections whose
-/// queue is full.
+/// Sends events with one write for each subscriber. Removes closed subscribers, and closes
+/// connections whose queue is full.
 fn broadcast(
     topic: &str,
     events: Vec<(&str, Json)>,
-    outlets: &mut Roster<Arc<Outlet>>,
+    subscribers: &mut Roster<Arc<Outlet>>,
     metrics: &Metrics,
 ) {
-    let count = events.len() as u64;
+    let event_count = events.len() as u64;
     let mut burst = Burst::new(topic, events);
     batch::scope(|| {
-        outlets.retain_mut(|outlet| {
-            close_if_full(
-                outlet.write(Class::Broadcast, &[burst.broadcast(outlet)]),
-                outlet,
-            )
+        subscribers.retain_mut(|subscriber| {
+            let outcome = subscriber.write(Class::Broadcast, &[burst.broadcast(subscriber)]);
+            close_if_full(outcome, subscriber)
         })
     });
-    metrics.delivered.inc_by(count * outlets.len() as u64);
+    metrics
+        .delivered
+        .inc_by(event_count * subscribers.len() as u64);
 }
 
-/// Returns whether the write was taken.
-fn close_if_full(outcome: Outcome, outlet: &Outlet) -> bool {
+/// Closes the connection if its queue is full. Returns whether the write was accepted.
+fn close_if_full(outcome: Outcome, subscriber: &Outlet) -> bool {
     if outcome == Outcome::Full {
-        outlet
+        subscriber
             .sink()
             .close(CloseCode::Overloaded, "the client is reading too slowly");
     }

@@ -1,4 +1,4 @@
-//! What the WebSocket loop needs of each socket protocol.
+//! The interface between the WebSocket event loop and the protocols that run over WebSocket.
 
 use std::sync::Arc;
 
@@ -13,49 +13,63 @@ use crate::runtime::shares::Share;
 
 /// The protocol handler of a connection.
 pub trait SocketHandler: Send + Sync + 'static {
-    /// The bounds of its sink.
+    /// Returns the limits of the connection's outgoing queue.
     fn sink_limits(limits: &Limits) -> SinkLimits {
         SinkLimits::from(limits)
     }
+
+    /// Returns the write side of the connection.
     fn sink(&self) -> &Arc<Sink>;
-    /// Tracks when the peer was last active.
+
+    /// Returns the tracker of the client's last activity.
     fn life(&self) -> &PeerLiveness;
+
     /// Size limits for incoming messages.
     fn decoder_limits(&self) -> DecoderLimits;
-    /// The tenant whose share of memory this socket's large messages take; `None` if they need no
-    /// share.
+
+    /// Returns the tenant (a user, or the IP address of an anonymous client) whose memory quota
+    /// pays for this socket's large messages. Returns `None` if the messages need no memory permit.
     fn tenant(&self, anonymous: Tenant) -> Option<Tenant> {
         Some(anonymous)
     }
-    /// Gives the next message its share, for a handler that keeps messages for later.
-    fn set_next_share(&self, _share: Option<Share<Tenant>>) {}
-    /// False while backpressure pauses reading.
+
+    /// Passes in the memory permit of the next message. A handler that processes the message later
+    /// must keep the permit until then.
+    fn set_next_share(&self, _permit: Option<Share<Tenant>>) {}
+
+    /// Returns `false` while backpressure pauses reading.
     fn may_read(&self) -> bool {
         true
     }
+
     /// Records that bytes were received.
     fn heard(&self) {}
+
     /// Handles a text message. An error is a protocol violation and closes the connection.
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
         self.take_binary(text.as_bytes())
     }
+
     /// Like [`Self::take_text`], for a binary message.
     fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
         Err("this socket does not accept messages from the client")
     }
+
     /// Called when the peer sends a close frame.
     fn on_peer_close(&self, _code: Option<u16>, _reason: &str) {}
+
     fn close(&self, code: CloseCode, reason: &str) {
         self.sink().close(code, reason);
     }
+
     /// Called when the connection has ended.
     fn finish(&self) {
         self.sink().kill();
     }
 }
 
-/// A connection opened only to send a close reason, because browsers cannot read a failed
-/// handshake's response.
+/// A connection that is opened only to send a close reason. Browsers cannot read the response to a
+/// failed handshake, so this is the only way to tell them why they were rejected.
 pub struct RejectedSocket {
     sink: Arc<Sink>,
     life: PeerLiveness,

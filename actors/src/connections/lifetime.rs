@@ -1,4 +1,5 @@
-//! Ties a request that waits or streams to its credential.
+//! Registers long-running HTTP requests as connections, so that they are cancelled when their
+//! credential is revoked.
 
 use std::sync::Arc;
 
@@ -33,7 +34,8 @@ impl Connection for Request {
 }
 
 impl Lifetime {
-    /// Cancelled when the credential ends or the request is disconnected.
+    /// Returns a token that is cancelled when the credential is revoked or expires, or when the
+    /// request is disconnected.
     #[must_use]
     pub fn ended(&self) -> &CancellationToken {
         &self.request.ended
@@ -41,25 +43,27 @@ impl Lifetime {
 }
 
 impl Connections {
-    /// Registers a request that only waits, and so also ends when the node drains.
+    /// Registers a request that only waits for something to happen. Such a request is also
+    /// cancelled when the node drains before shutdown.
     #[must_use]
     pub fn waiting(
         self: &Arc<Self>,
         principal: &Principal,
         protocol: &'static str,
-        ended: CancellationToken,
+        cancellation: CancellationToken,
     ) -> Lifetime {
         self.lifetime(
             principal,
             Request {
                 protocol,
-                ended,
+                ended: cancellation,
                 ends_with_drain: true,
             },
         )
     }
 
-    /// Registers a request that a draining node lets finish.
+    /// Registers a request that does work. Such a request is allowed to finish when the node drains
+    /// before shutdown.
     #[must_use]
     pub fn working(self: &Arc<Self>, principal: &Principal, protocol: &'static str) -> Lifetime {
         self.lifetime(

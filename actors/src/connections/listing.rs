@@ -39,18 +39,18 @@ pub struct Listed {
 }
 
 impl Connections {
-    /// The connections of the wanted agents and users, in no order.
-    pub fn list(&self, wanted: impl Fn(Option<AgentId>, Option<UserId>) -> bool) -> Vec<Listed> {
+    /// Returns the connections whose agent and user match `predicate`, in no particular order.
+    pub fn list(&self, predicate: impl Fn(Option<AgentId>, Option<UserId>) -> bool) -> Vec<Listed> {
         let table = self.table.lock();
         let listed = table.entries.iter().filter_map(|(_, entry)| {
-            // The operator reads in an agent's name, which does not make the connection its
-            // owner's.
+            // The operator can read on behalf of an agent. Such a connection does not belong to the
+            // agent or to the agent's owner.
             let (agent, user) = if entry.credential == OPERATOR_CREDENTIAL {
                 (None, None)
             } else {
                 (entry.agent, entry.user)
             };
-            wanted(agent, user).then(|| Listed {
+            predicate(agent, user).then(|| Listed {
                 id: self.id(entry.number, entry.connected_at),
                 agent,
                 user,
@@ -62,7 +62,8 @@ impl Connections {
         listed.collect()
     }
 
-    /// Begins with the time, so that ids sort by age across nodes.
+    /// Builds a connection's public id. The id begins with the connection time, so that ids from
+    /// different nodes sort by age.
     fn id(&self, number: u64, connected_at: Timestamp) -> ConnectionId {
         let mut id = [0; 16];
         id[..6].copy_from_slice(&connected_at.unix_ms().to_be_bytes()[2..]);

@@ -1,13 +1,15 @@
-//! The registry of everything connected under a credential: sockets, event streams and MCP
-//! sessions. Revoking a credential, stopping an agent and draining the node find their connections
-//! here.
+//! The registry of all authenticated connections on this node: sockets, event streams and MCP
+//! sessions. The node uses the registry to close connections when a credential is revoked, an agent
+//! is stopped or the node shuts down.
 //!
-//! A credential is checked once per connection, so a revocation must also reach connections that
-//! are still opening: registration compares `Principal::as_of` with the recent revocations. A
-//! socket's slot is reserved at the check, so concurrent handshakes cannot exceed the limit.
+//! A credential is checked only once for each connection, so a revocation must also reach
+//! connections that are still opening. Registration therefore checks for revocations that happened
+//! after `Principal::as_of`. A socket reserves its slot when its credential is checked, so
+//! concurrent handshakes cannot exceed the socket limit.
 //!
-//! The idle sweep visits every connection each second. Toward a million sockets on a node, expect
-//! it, file descriptors and the kernel's socket memory to be the first limits.
+//! The sweep for idle connections visits every connection once a second. As a node approaches a
+//! million sockets, the first bottlenecks are expected to be this sweep, file descriptors and the
+//! kernel's socket memory.
 
 pub mod handler;
 mod lifetime;
@@ -36,7 +38,7 @@ use crate::ports::environment::Environment;
 pub trait Connection: Send + Sync + 'static {
     fn end(&self, code: CloseCode, reason: &str);
 
-    /// Closes the connection on request; its credential stays valid.
+    /// Closes the connection on request, without revoking its credential.
     fn disconnect(&self, reason: &str) {
         self.end(CloseCode::Disconnected, reason);
     }
@@ -46,7 +48,8 @@ pub trait Connection: Send + Sync + 'static {
     /// Closes the connection if its idle timeout has passed.
     fn end_if_idle(&self, _now_ms: u64) {}
 
-    /// A drain closes sockets gradually, because their clients all reconnect.
+    /// Returns whether this is a socket. A draining node closes sockets gradually, so that their
+    /// clients do not all reconnect at once.
     fn is_socket(&self) -> bool {
         false
     }
@@ -54,7 +57,7 @@ pub trait Connection: Send + Sync + 'static {
 
 pub struct Connections {
     environment: Environment,
-    /// Sets the ids of this process's connections apart from those of other nodes.
+    /// A random value that distinguishes this process's connection ids from those of other nodes.
     tag: [u8; 4],
     table: Mutex<Table>,
     next: AtomicU64,
@@ -64,13 +67,14 @@ pub struct Connections {
 struct Table {
     entries: Slab<Entry>,
     by_credential: HashMap<CredentialId, Counts>,
-    /// Sockets at other nodes.
+    /// The socket counts that other nodes have reported.
     elsewhere: PeerCounts<CredentialId>,
-    /// Credentials whose socket counts are reported to peers even below the threshold.
+    /// The credentials whose socket counts are always reported to other nodes, even below the
+    /// reporting threshold.
     exact: HashSet<CredentialId>,
-    /// Total credential revocations and agent stops so far.
+    /// The total number of revocations so far. Stopping an agent also counts as a revocation.
     ends: u64,
-    /// The most recent of them, newest at the back.
+    /// The most recent revocations, with the newest at the back.
     ended: VecDeque<Ended>,
 }
 
@@ -78,7 +82,7 @@ struct Table {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub sockets: usize,
-    /// Everything else: event streams, MCP sessions, requests with lines of chunks.
+    /// All other connections, such as event streams, MCP sessions and requests that upload chunks.
     pub streams: usize,
 }
 
@@ -98,11 +102,13 @@ enum Ended {
     Agent(AgentId),
 }
 
-/// Recent revocations kept for connections that are still opening. A connection authenticated
-/// before the oldest of them is closed, and authenticated again when it reconnects.
+/// The number of revocations that are remembered for connections that are still opening. A
+/// connection that authenticated before the oldest remembered revocation is closed, and
+/// authenticates again when it reconnects.
 const ENDS_REMEMBERED: usize = 1_024;
 
-/// A list of all connections, made every second, would stay resident in each thread's heap.
+/// The idle sweep visits this many connections at a time. Building a list of all connections every
+/// second would leave that much memory resident in each thread's heap.
 const SWEPT_AT_ONCE: usize = 512;
 
 impl Table {
@@ -124,20 +130,20 @@ impl Table {
         }
     }
 
-    fn note(&mut self, ended: Ended) {
+    fn note(&mut self, revocation: Ended) {
         self.ends += 1;
         if self.ended.len() == ENDS_REMEMBERED {
             self.ended.pop_front();
         }
-        self.ended.push_back(ended);
+        self.ended.push_back(revocation);
     }
 
     /// Whether the principal's credential or agent may have been revoked since authentication.
     fn has_ended(&self, principal: &Principal) -> bool {
-        let since = usize::try_from(self.ends - principal.as_of).unwrap_or(usize::MAX);
-        let mut unseen = self.ended.iter().rev().take(since);
-        since > self.ended.len()
-            || unseen.any(|ended| match ended {
+        let missed_count = usize::try_from(self.ends - principal.as_of).unwrap_or(usize::MAX);
+        let mut missed = self.ended.iter().rev().take(missed_count);
+        missed_count > self.ended.len()
+            || missed.any(|revocation| match revocation {
                 Ended::Credential(credential) => *credential == principal.credential,
                 Ended::Agent(agent) => Some(*agent) == principal.agent,
             })
@@ -145,7 +151,7 @@ impl Table {
 }
 
 struct Entry {
-    /// Unlike the slab's key, this is never reused.
+    /// A serial number. Unlike the slab's key, it is never reused.
     number: u64,
     credential: CredentialId,
     agent: Option<AgentId>,
@@ -173,7 +179,8 @@ impl Drop for Registered {
     }
 }
 
-/// A slot reserved for a socket that is opening. Released on drop, unless the socket has taken it.
+/// A slot that is reserved for a socket during its handshake. Dropping the reservation releases the
+/// slot, unless a socket has been registered with it.
 pub struct Place {
     connections: Arc<Connections>,
     credential: CredentialId,
@@ -202,14 +209,15 @@ impl Connections {
         }
     }
 
-    /// The revocation counter. Read it before authenticating, for [`Principal::as_of`].
+    /// Returns the number of revocations so far. Callers read this before authenticating, and store
+    /// it in [`Principal::as_of`].
     #[must_use]
     pub fn ends(&self) -> u64 {
         self.table.lock().ends
     }
 
-    /// Whether the credential or agent was revoked since authentication, or the history is too
-    /// short to tell.
+    /// Returns whether the credential or agent has been revoked since authentication. Also returns
+    /// `true` if the list of recent revocations does not reach back that far.
     #[must_use]
     pub fn has_ended(&self, principal: &Principal) -> bool {
         self.table.lock().has_ended(principal)
@@ -230,7 +238,7 @@ impl Connections {
     #[must_use]
     pub fn register_in(
         self: &Arc<Self>,
-        place: Option<Place>,
+        reservation: Option<Place>,
         principal: &Principal,
         connection: Weak<dyn Connection>,
     ) -> Registered {
@@ -248,22 +256,25 @@ impl Connections {
             connection,
         };
 
-        // Drop a mismatched slot first: its `Drop` locks the table.
-        let place = place.filter(|place| place.credential == entry.credential && entry.is_socket);
+        // A reservation that does not match must be dropped before the table is locked, because its
+        // `Drop` also locks the table.
+        let reservation = reservation
+            .filter(|reservation| reservation.credential == entry.credential && entry.is_socket);
         let mut table = self.table.lock();
-        let ended = table
-            .has_ended(principal)
-            .then(|| entry.connection.upgrade())
-            .flatten();
+        let revoked_connection = if table.has_ended(principal) {
+            entry.connection.upgrade()
+        } else {
+            None
+        };
 
-        match place {
-            Some(mut place) => place.is_taken = true,
+        match reservation {
+            Some(mut reservation) => reservation.is_taken = true,
             None => table.count(entry.credential, entry.is_socket),
         }
 
         let key = table.entries.insert(entry);
         drop(table);
-        if let Some(connection) = ended {
+        if let Some(connection) = revoked_connection {
             connection.end(CloseCode::Disconnected, "credential ended");
         }
 
@@ -292,23 +303,26 @@ impl Connections {
     /// Closes idle connections and those with an expired credential.
     pub fn sweep(&self, now: Timestamp, now_ms: u64) {
         self.end_where(CloseCode::Disconnected, "credential expired", |entry| {
-            entry.expires_at.is_some_and(|end| end <= now)
+            entry.expires_at.is_some_and(|expires_at| expires_at <= now)
         });
-        let keys = self.table.lock().entries.capacity();
-        for first in (0..keys).step_by(SWEPT_AT_ONCE) {
+
+        let slab_capacity = self.table.lock().entries.capacity();
+        for first_key in (0..slab_capacity).step_by(SWEPT_AT_ONCE) {
             let table = self.table.lock();
-            let entries = (first..first + SWEPT_AT_ONCE).filter_map(|key| table.entries.get(key));
+            let entries =
+                (first_key..first_key + SWEPT_AT_ONCE).filter_map(|key| table.entries.get(key));
             let connections: Vec<_> = entries
                 .filter_map(|entry| entry.connection.upgrade())
                 .collect();
             drop(table);
-            connections
-                .iter()
-                .for_each(|connection| connection.end_if_idle(now_ms));
+            for connection in &connections {
+                connection.end_if_idle(now_ms);
+            }
         }
     }
 
-    /// Closes everything but sockets, and returns the sockets to be closed gradually.
+    /// Closes all connections except sockets, and returns the sockets so that the caller can close
+    /// them gradually.
     #[must_use]
     pub fn drain(&self, reason: &str) -> Vec<Arc<dyn Connection>> {
         let (sockets, others): (Vec<_>, Vec<_>) = self
@@ -321,15 +335,16 @@ impl Connections {
         sockets
     }
 
-    /// Reserves a socket slot, unless the credential has `sockets_max` across the cluster.
+    /// Reserves a slot for a socket. Returns `None` if the credential already has `sockets_max`
+    /// sockets in the cluster.
     #[must_use]
     pub fn place(self: &Arc<Self>, credential: CredentialId, sockets_max: usize) -> Option<Place> {
         let mut table = self.table.lock();
-        let here = table
+        let local_sockets = table
             .by_credential
             .get(&credential)
             .map_or(0, |counts| counts.sockets);
-        if here + table.elsewhere.sum(&credential) >= sockets_max {
+        if local_sockets + table.elsewhere.sum(&credential) >= sockets_max {
             return None;
         }
 
@@ -342,49 +357,58 @@ impl Connections {
         })
     }
 
-    /// Like [`Self::place`], for small limits: the count reaches all nodes within a second, however
-    /// low it is.
+    /// Like [`Self::place`], but for small limits. The credential's socket count is reported to all
+    /// nodes within a second, however low the count is.
     #[must_use]
     pub fn place_among_all(
         self: &Arc<Self>,
         credential: CredentialId,
         sockets_max: usize,
     ) -> Option<Place> {
-        let place = self.place(credential, sockets_max)?;
+        let reservation = self.place(credential, sockets_max)?;
         self.table.lock().exact.insert(credential);
-        Some(place)
+        Some(reservation)
     }
 
-    /// A credential's local sockets plus those reported by peers.
+    /// Returns the number of a credential's sockets on this node plus the number that other nodes
+    /// have reported.
     #[must_use]
     pub fn count_everywhere(&self, credential: CredentialId) -> usize {
         let table = self.table.lock();
-        let here = table
+        let local_sockets = table
             .by_credential
             .get(&credential)
             .map_or(0, |counts| counts.sockets);
-        here + table.elsewhere.sum(&credential)
+        local_sockets + table.elsewhere.sum(&credential)
     }
 
-    /// Local socket counts to report: those of at least `least`, and those tracked exactly.
+    /// Returns the local socket counts to report to other nodes. A count is included if it is at
+    /// least `threshold`, or if its credential is always reported.
     #[must_use]
-    pub fn sockets_from(&self, least: usize) -> Vec<(CredentialId, u32)> {
+    pub fn sockets_from(&self, threshold: usize) -> Vec<(CredentialId, u32)> {
         let table = self.table.lock();
-        let many = table.by_credential.iter().filter(|(credential, counts)| {
-            counts.sockets >= least.max(1) || counts.sockets > 0 && table.exact.contains(credential)
-        });
-        many.map(|(credential, counts)| {
-            (
-                *credential,
-                u32::try_from(counts.sockets).unwrap_or(u32::MAX),
-            )
-        })
-        .collect()
+        let mut reported = Vec::new();
+        for (credential, counts) in &table.by_credential {
+            let should_report = counts.sockets >= threshold.max(1)
+                || (counts.sockets > 0 && table.exact.contains(credential));
+            if should_report {
+                reported.push((
+                    *credential,
+                    u32::try_from(counts.sockets).unwrap_or(u32::MAX),
+                ));
+            }
+        }
+        reported
     }
 
-    /// Records a peer's socket counts.
-    pub fn note_elsewhere(&self, node: &NodeKey, whole: bool, sockets: Vec<(CredentialId, u32)>) {
-        self.table.lock().elsewhere.note(node, whole, sockets);
+    /// Records the socket counts that another node has reported.
+    pub fn note_elsewhere(
+        &self,
+        node: &NodeKey,
+        is_complete: bool,
+        sockets: Vec<(CredentialId, u32)>,
+    ) {
+        self.table.lock().elsewhere.note(node, is_complete, sockets);
     }
 
     /// Discards the counts of a node that is down.
@@ -413,20 +437,25 @@ impl Connections {
         self.len() == 0
     }
 
-    fn end_where(&self, code: CloseCode, reason: &str, wanted: impl Fn(&Entry) -> bool) -> usize {
-        let found = self.matching(wanted);
+    fn end_where(
+        &self,
+        code: CloseCode,
+        reason: &str,
+        predicate: impl Fn(&Entry) -> bool,
+    ) -> usize {
+        let found = self.matching(predicate);
         for connection in &found {
             connection.end(code, reason);
         }
         found.len()
     }
 
-    fn matching(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<Arc<dyn Connection>> {
+    fn matching(&self, predicate: impl Fn(&Entry) -> bool) -> Vec<Arc<dyn Connection>> {
         let table = self.table.lock();
         table
             .entries
             .iter()
-            .filter(|(_, entry)| wanted(entry))
+            .filter(|(_, entry)| predicate(entry))
             .filter_map(|(_, entry)| entry.connection.upgrade())
             .collect()
     }

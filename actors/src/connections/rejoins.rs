@@ -1,5 +1,5 @@
-//! Topics that agents had joined when their connections ended: rejoining them is free of the join
-//! rate.
+//! Remembers which topics an agent had joined when its connection closed. After the agent
+//! reconnects, joining those topics again does not count against the rate limit for joins.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,10 +8,11 @@ use muster_protocol::base::ids::AgentId;
 
 use crate::runtime::cache::Cache;
 
-/// Hashes of canonical topic names ([`Topic::name`]), so all spellings of an id match.
+/// Hashes of canonical topic names. The canonical name makes all spellings of an id match.
 pub(crate) type Topics = HashSet<u64>;
 
-/// Topics a connection may join free of the rate limit, once each. Further joins count against it.
+/// The number of topics that a connection may join, once each, without counting against the rate
+/// limit.
 pub(crate) const FREE_TOPICS_MAX: usize = 1_000;
 
 /// How long an agent's topics are cached.
@@ -20,7 +21,7 @@ pub(crate) const KEPT_MS: u64 = 300_000;
 /// Maximum cached agents.
 pub(crate) const AGENTS_MAX: usize = 65_536;
 
-/// What agents had joined on the main socket when their connections ended.
+/// The topics that each agent had joined on the main socket when its connections closed.
 pub struct RejoinCache(Cache<AgentId, PreviousJoins>);
 
 #[derive(Default)]
@@ -59,18 +60,19 @@ impl RejoinCache {
             return;
         }
 
-        self.0.upsert(agent, |had| {
-            if !had.is_kept(now_ms) || had.topics.len() + topics.len() > FREE_TOPICS_MAX {
-                had.topics.clear();
+        self.0.upsert(agent, |previous| {
+            if !previous.is_kept(now_ms) || previous.topics.len() + topics.len() > FREE_TOPICS_MAX {
+                previous.topics.clear();
             }
-            had.topics.extend(topics);
-            had.at_ms = now_ms;
+            previous.topics.extend(topics);
+            previous.at_ms = now_ms;
         });
     }
 
-    pub(crate) fn holds(&self, agent: AgentId, topic: u64, now_ms: u64) -> bool {
-        self.0.with(&agent, |had| {
-            had.is_kept(now_ms) && had.topics.contains(&topic)
+    /// Returns whether the agent recently had the topic with this hash joined.
+    pub(crate) fn holds(&self, agent: AgentId, topic_hash: u64, now_ms: u64) -> bool {
+        self.0.with(&agent, |previous| {
+            previous.is_kept(now_ms) && previous.topics.contains(&topic_hash)
         }) == Some(true)
     }
 }

@@ -1,7 +1,8 @@
-//! Collects the writes of a fan-out, so that they reach the kernel in one system call.
+//! Collects writes to many sockets, so that one system call can send all of them.
 //!
-//! A sink whose write waits here queues later ones behind it, as if the kernel had not taken it
-//! yet. No lock is held in between. Without a [`Sender`], every write is its own call.
+//! While a write to a sink (the write side of a connection) is waiting in a batch, the sink queues
+//! any later writes, just as if the kernel's send buffer were full. The sink is not locked during
+//! that time. If no [`Sender`] is installed, each write makes its own system call.
 
 use std::cell::RefCell;
 use std::io;
@@ -12,14 +13,14 @@ use bytes::Bytes;
 
 use super::Sink;
 
-/// Sends each buffer to its socket without waiting. Returns the results of the first ones; the
-/// others were not tried.
+/// Sends each buffer to its socket without blocking. The results are in the order of the buffers.
+/// If there are fewer results than buffers, the remaining buffers were not sent.
 pub type Sender = fn(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>;
 
-/// Fewer writes than this are cheaper one by one.
+/// A batch with fewer writes than this is cheaper to send with separate system calls.
 const WRITES_MIN: usize = 3;
-/// Bounds how long the first write of a batch waits for the last, and how long other writers wait
-/// for the batch.
+/// The maximum size of a batch. It limits how long the first write is delayed, and how long other
+/// writers to the same sinks are delayed.
 const WRITES_MAX: usize = 128;
 
 static SENDER: OnceLock<Sender> = OnceLock::new();
@@ -27,20 +28,22 @@ static SENDER: OnceLock<Sender> = OnceLock::new();
 type Writes = Vec<(Arc<Sink>, Bytes)>;
 
 thread_local! {
-    /// `Some` within a scope.
+    /// The writes of the current batch. This is `None` outside a scope.
     static WRITES: RefCell<Option<Writes>> = const { RefCell::new(None) };
 }
 
 /// Turns batching on for this process.
 pub fn send_with(sender: Sender) {
-    let _once = SENDER.set(sender);
+    // If a sender is already installed, that sender stays in use.
+    let _ = SENDER.set(sender);
 }
 
-/// Runs `fan_out` and batches its writes. They have been made when the outermost scope returns.
+/// Runs `fan_out` and batches its writes. All writes have been sent by the time the outermost scope
+/// returns.
 pub fn scope<T>(fan_out: impl FnOnce() -> T) -> T {
-    /// Sends the batch when dropped, so that the sinks do not wait for ever after a panic.
-    struct Open;
-    impl Drop for Open {
+    /// Sends the batch when dropped, so that a panic does not leave the sinks blocked forever.
+    struct FlushOnDrop;
+    impl Drop for FlushOnDrop {
         fn drop(&mut self) {
             send(&WRITES.take().unwrap_or_default());
         }
@@ -51,7 +54,7 @@ pub fn scope<T>(fan_out: impl FnOnce() -> T) -> T {
     }
 
     WRITES.set(Some(Vec::new()));
-    let _open = Open;
+    let _flush = FlushOnDrop;
     fan_out()
 }
 
@@ -61,27 +64,29 @@ pub(super) fn is_open() -> bool {
 
 /// Adds a write to the open batch. The sink must not be locked.
 pub(super) fn add(sink: Arc<Sink>, frames: Bytes) {
-    let full = WRITES.with_borrow_mut(|writes| {
+    let full_batch = WRITES.with_borrow_mut(|writes| {
         let writes = writes.get_or_insert_default();
         writes.push((sink, frames));
         (writes.len() == WRITES_MAX)
             .then(|| std::mem::replace(writes, Vec::with_capacity(WRITES_MAX)))
     });
-    if let Some(writes) = full {
+    if let Some(writes) = full_batch {
         send(&writes);
     }
 }
 
 fn send(writes: &Writes) {
-    let sender = SENDER.get().filter(|_| writes.len() >= WRITES_MIN);
-    let results = sender.map(|sender| {
+    let mut results = Vec::new();
+    if writes.len() >= WRITES_MIN
+        && let Some(sender) = SENDER.get()
+    {
         let sends = writes
             .iter()
             .map_while(|(sink, frames)| Some((sink.descriptor()?, &**frames)));
-        sender(&sends.collect::<Vec<_>>())
-    });
-    let mut results = results.into_iter().flatten();
+        results = sender(&sends.collect::<Vec<_>>());
+    }
 
+    let mut results = results.into_iter();
     for (sink, frames) in writes {
         sink.end_batched(frames, results.next());
     }

@@ -1,29 +1,32 @@
-//! How much may wait for a connection, by class of write.
+//! Limits on the number of bytes that may be queued for one connection. Each class of write has its
+//! own limit.
 
 use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 
-/// A frame above this size carries a task's document. It has an allowance of its own, or it would
-/// leave no room for what follows while it is being read.
+/// Frames above this size usually carry a task's input or result. They have a separate limit,
+/// because one such frame would otherwise fill the queue and block later frames while the client
+/// reads it.
 pub(super) const LARGE_FRAME_BYTES: usize = 512 * 1024;
-/// The allowance for large frames, as a multiple of `limits.outbound_queue_bytes_max`.
+/// The limit for large frames, as a multiple of `limits.outbound_queue_bytes_max`.
 const LARGE_FACTOR: usize = 32;
 
 /// Selects the queue limit that applies to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Stream chunks. Rejected early, since the reader can catch up from the log.
+    /// Stream chunks. They have the lowest limit, because a slow reader can fetch the chunks later
+    /// from the stream's log.
     Stream,
     /// Broadcasts, which cannot be replayed.
     Broadcast,
-    /// A full state, shared by its recipients: one at a time, of any size. It does not count
-    /// against the limit for later writes, so a peer that reads it steadily is not treated as too
-    /// slow.
+    /// A complete state, such as a presence list, whose buffer is shared by all recipients. One
+    /// snapshot of any size may be queued at a time. A snapshot does not count against the limit
+    /// for later writes, so a client that reads it steadily is not treated as too slow.
     Snapshot,
-    /// Replies and closes, which may exceed the limit by a reserve.
+    /// Replies and close frames, which may exceed the normal limit by a fixed reserve.
     Control,
 }
 
-/// Bounds of one sink, in bytes.
+/// The queue limits of one connection, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct SinkLimits {
     pub(super) stream_max: usize,

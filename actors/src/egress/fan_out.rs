@@ -1,4 +1,5 @@
-//! Sends the same events to many outlets, with one write per outlet.
+//! Encodes the same events for many subscribers, so that each subscriber receives them in one
+//! write.
 
 use bytes::Bytes;
 use muster_protocol::base::json::Json;
@@ -8,42 +9,44 @@ use muster_protocol::wire::websocket::encoder::{push_header, push_text};
 
 use super::Outlet;
 
-/// A batch of one topic's events, encoded lazily and cached per wire form.
+/// A batch of events of one topic. The events are encoded on demand, and each distinct encoding is
+/// cached.
 pub struct Burst<'a> {
     topic: &'a str,
     events: Vec<(&'a str, Json)>,
     forms: Vec<(Form, Bytes)>,
 }
 
-/// The properties of an outlet that affect the encoded bytes.
+/// The properties of a subscriber that affect the encoded bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Form {
     version: Version,
     join_ref: Ref,
-    /// The client's spelling of the topic, if not canonical.
+    /// The topic name as the client spelled it, if that differs from the canonical name.
     written: Option<Box<str>>,
 }
 
 impl Form {
-    fn new(outlet: &Outlet, join_ref: Ref) -> Self {
+    fn new(subscriber: &Outlet, join_ref: Ref) -> Self {
         Self {
-            version: outlet.version(),
+            version: subscriber.version(),
             join_ref,
-            written: outlet.other_name().map(Into::into),
+            written: subscriber.other_name().map(Into::into),
         }
     }
 
-    fn of_pushes(outlet: &Outlet) -> Self {
-        let join_ref = match outlet.version() {
+    fn of_pushes(subscriber: &Outlet) -> Self {
+        let join_ref = match subscriber.version() {
             Version::V1 => Ref::NULL,
-            Version::V2 => outlet.push_ref().clone(),
+            Version::V2 => subscriber.push_ref().clone(),
         };
-        Self::new(outlet, join_ref)
+        Self::new(subscriber, join_ref)
     }
 }
 
-/// Encodings cached per burst. Clients of one library number their joins alike, so few are needed.
-/// Further forms are encoded on each use.
+/// The maximum number of encodings that one burst caches. Clients that use the same library choose
+/// the same `join_ref` values, so there are usually few. Any further encodings are computed on each
+/// use.
 const FORMS_MAX: usize = 16;
 
 impl<'a> Burst<'a> {
@@ -57,29 +60,29 @@ impl<'a> Burst<'a> {
     }
 
     /// Encodes the events as broadcasts, which carry no `join_ref`.
-    pub fn broadcast(&mut self, outlet: &Outlet) -> Bytes {
-        self.encoded(Form::new(outlet, Ref::NULL))
+    pub fn broadcast(&mut self, subscriber: &Outlet) -> Bytes {
+        self.encoded(Form::new(subscriber, Ref::NULL))
     }
 
-    /// Encodes the events as pushes with the outlet's `join_ref`, so a client that has rejoined
-    /// ignores those meant for an earlier join.
-    pub fn pushes(&mut self, outlet: &Outlet) -> Bytes {
-        self.encoded(Form::of_pushes(outlet))
+    /// Encodes the events as pushes with the subscriber's `join_ref`. A client that has rejoined
+    /// the topic uses the `join_ref` to ignore events that were meant for its earlier join.
+    pub fn pushes(&mut self, subscriber: &Outlet) -> Bytes {
+        self.encoded(Form::of_pushes(subscriber))
     }
 
-    fn encoded(&mut self, form: Form) -> Bytes {
-        if let Some((_, bytes)) = self.forms.iter().find(|(known, _)| *known == form) {
+    fn encoded(&mut self, key: Form) -> Bytes {
+        if let Some((_, bytes)) = self.forms.iter().find(|(cached_key, _)| *cached_key == key) {
             return bytes.clone();
         }
-        let bytes = self.encode(&form);
+        let bytes = self.encode(&key);
         if self.forms.len() < FORMS_MAX {
-            self.forms.push((form, bytes.clone()));
+            self.forms.push((key, bytes.clone()));
         }
         bytes
     }
 
-    fn encode(&self, form: &Form) -> Bytes {
-        let topic = form.written.as_deref().unwrap_or(self.topic);
+    fn encode(&self, key: &Form) -> Bytes {
+        let topic = key.written.as_deref().unwrap_or(self.topic);
         let payload_bytes: usize = self
             .events
             .iter()
@@ -91,8 +94,8 @@ impl<'a> Burst<'a> {
             push_text(&mut out, |out| {
                 encode::push(
                     out,
-                    form.version,
-                    &form.join_ref,
+                    key.version,
+                    &key.join_ref,
                     topic,
                     event,
                     payload.as_bytes(),
@@ -104,22 +107,22 @@ impl<'a> Burst<'a> {
     }
 }
 
-/// Encodes a push as prefix, payload and suffix, so a large payload is shared between outlets
-/// without copying.
+/// Encodes a push as a prefix, the payload and a suffix, so that many subscribers can share a large
+/// payload without copying it.
 #[must_use]
-pub fn around_shared_payload(outlet: &Outlet, event: &str, payload: &Json) -> [Bytes; 3] {
-    // Reuse the normal encoder with a dummy payload, then cut that out.
+pub fn around_shared_payload(subscriber: &Outlet, event: &str, payload: &Json) -> [Bytes; 3] {
+    // The normal encoder runs with a dummy payload, which is then cut out.
     let mut text = Vec::with_capacity(128);
     encode::push(
         &mut text,
-        outlet.version(),
-        outlet.push_ref(),
-        outlet.name(),
+        subscriber.version(),
+        subscriber.push_ref(),
+        subscriber.name(),
         event,
         b"{}",
     );
 
-    let tail_bytes = match outlet.version() {
+    let tail_bytes = match subscriber.version() {
         Version::V1 => b",\"ref\":null}".len(),
         Version::V2 => b"]".len(),
     };

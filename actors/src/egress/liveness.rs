@@ -1,4 +1,5 @@
-//! Tracks when a peer was last active, and uses pings to confirm what it has read.
+//! Tracks when the client at the other end of a WebSocket (the peer) was last active. Also uses
+//! numbered pings to confirm that the peer has read what the server has written.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,12 +12,13 @@ use crate::egress::{Class, Sink};
 
 type Call = Box<dyn FnOnce() + Send>;
 
-/// Pending read confirmations. Beyond this the oldest are dropped, and count as unread.
+/// The maximum number of pending read confirmations. Beyond this limit, the oldest are dropped and
+/// their callbacks never run.
 const WAITING_MAX: usize = 1_024;
-/// Divides the idle timeout to give the silence after which a connection is pinged.
+/// A connection is pinged after it has been silent for the idle timeout divided by this number.
 const ASKED_IN: u64 = 3;
-/// Maximum unanswered pings: some clients disconnect if they receive many at once. Further read
-/// confirmations share one later ping.
+/// The maximum number of unanswered pings. Some clients disconnect if they receive many pings at
+/// once. Beyond this limit, one later ping covers all further read confirmations.
 const PINGS_MAX: usize = 8;
 
 /// A peer's last activity and pending read confirmations.
@@ -24,20 +26,23 @@ pub struct PeerLiveness {
     heard_at_ms: AtomicU64,
     /// When the last keepalive ping was sent.
     asked_at_ms: AtomicU64,
-    /// Confirmations requested so far. Changed under the lock of `questions`.
+    /// The number of read confirmations requested so far. It changes only while `pending` is
+    /// locked.
     asked: AtomicU64,
-    /// `None` while nothing waits.
+    /// This is `None` while no callback is waiting, which saves memory on idle connections.
     questions: Mutex<Option<Box<Questions>>>,
-    /// Whether there are listeners. Avoids locking on every message, as they are rare.
+    /// Whether any callback is waiting for the peer's next message. Such callbacks are rare, so
+    /// this flag avoids taking the lock for every message.
     is_awaited: AtomicBool,
 }
 
 #[derive(Default)]
 struct Questions {
+    /// The callbacks that wait for a read confirmation, each with its confirmation number.
     waiting: VecDeque<(u64, Call)>,
     /// Numbers of the unanswered pings.
     pings: VecDeque<u64>,
-    /// Calls that wait for the peer's next message.
+    /// The callbacks that wait for the peer's next message.
     listeners: Vec<Call>,
 }
 
@@ -45,9 +50,11 @@ impl Questions {
     /// Sends one ping covering all confirmations requested so far, unless too many pings are in
     /// flight.
     fn ping(&mut self, sink: &Arc<Sink>) {
-        if let (true, Some((asked, _))) = (self.pings.len() < PINGS_MAX, self.waiting.back()) {
-            self.pings.push_back(*asked);
-            sink.write(Class::Control, &[encoder::ping(&asked.to_be_bytes())]);
+        if self.pings.len() < PINGS_MAX
+            && let Some((number, _)) = self.waiting.back()
+        {
+            self.pings.push_back(*number);
+            sink.write(Class::Control, &[encoder::ping(&number.to_be_bytes())]);
         }
     }
 
@@ -68,12 +75,12 @@ impl PeerLiveness {
         }
     }
 
-    /// Whether the peer has been silent for `timeout_ms`. Sends keepalive pings before then, for
-    /// protocols without their own heartbeat.
+    /// Returns whether the peer has been silent for `timeout_ms`. Before the timeout, this also
+    /// sends keepalive pings, because some protocols have no heartbeat of their own.
     pub fn is_idle(&self, sink: &Arc<Sink>, now_ms: u64, timeout_ms: u64) -> bool {
         let silent_ms = now_ms.saturating_sub(self.heard_at_ms.load(Ordering::Relaxed));
-        let asked_ms = now_ms.saturating_sub(self.asked_at_ms.load(Ordering::Relaxed));
-        if silent_ms < timeout_ms && silent_ms.min(asked_ms) >= timeout_ms / ASKED_IN {
+        let since_ping_ms = now_ms.saturating_sub(self.asked_at_ms.load(Ordering::Relaxed));
+        if silent_ms < timeout_ms && silent_ms.min(since_ping_ms) >= timeout_ms / ASKED_IN {
             self.asked_at_ms.store(now_ms, Ordering::Relaxed);
             sink.write(Class::Control, &[encoder::ping(b"")]);
         }
@@ -85,18 +92,19 @@ impl PeerLiveness {
         self.heard_at_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Runs `call` once the peer has read everything written so far. This is confirmed by a ping,
-    /// which clients answer automatically on reaching it; other traffic from the peer is no proof.
-    pub fn when_read(&self, sink: &Arc<Sink>, call: Call) {
-        let mut questions = self.questions.lock();
-        let questions = questions.get_or_insert_default();
+    /// Runs `callback` once the peer has read everything written so far. The confirmation is the
+    /// response to a ping, which clients send automatically when they read the ping. Other traffic
+    /// from the peer does not prove that the peer has read anything.
+    pub fn when_read(&self, sink: &Arc<Sink>, callback: Call) {
+        let mut pending = self.questions.lock();
+        let pending = pending.get_or_insert_default();
         let number = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
-        if questions.waiting.len() == WAITING_MAX {
-            questions.waiting.pop_front();
+        if pending.waiting.len() == WAITING_MAX {
+            pending.waiting.pop_front();
         }
-        questions.waiting.push_back((number, call));
-        // Sent under the lock, so the peer reads pings in numeric order.
-        questions.ping(sink);
+        pending.waiting.push_back((number, callback));
+        // The ping is sent under the lock, so that the peer reads pings in numeric order.
+        pending.ping(sink);
     }
 
     /// Handles a pong, which also confirms all earlier pings.
@@ -105,43 +113,48 @@ impl PeerLiveness {
             return;
         };
 
-        let calls: Vec<_> = {
+        let callbacks: Vec<_> = {
             let mut slot = self.questions.lock();
-            let Some(questions) = slot.as_mut() else {
+            let Some(pending) = slot.as_mut() else {
                 return;
             };
 
-            let count = questions
+            let count = pending
                 .waiting
-                .partition_point(|(asked, _)| *asked <= number);
-            let answered = questions.waiting.drain(..count).collect();
-            questions.pings.retain(|ping| *ping > number);
-            let last_pinged = questions.pings.back().copied().unwrap_or(number);
-            if questions
+                .partition_point(|(requested, _)| *requested <= number);
+            let confirmed = pending.waiting.drain(..count).collect();
+            pending.pings.retain(|ping| *ping > number);
+            let last_pinged = pending.pings.back().copied().unwrap_or(number);
+            if pending
                 .waiting
                 .back()
-                .is_some_and(|(asked, _)| *asked > last_pinged)
+                .is_some_and(|(requested, _)| *requested > last_pinged)
             {
-                questions.ping(sink);
+                pending.ping(sink);
             }
 
-            slot.take_if(|questions| questions.is_empty());
-            answered
+            slot.take_if(|pending| pending.is_empty());
+            confirmed
         };
-        calls.into_iter().for_each(|(_, call)| call());
+        for (_, callback) in callbacks {
+            callback();
+        }
     }
 
-    /// Runs `call` once the peer has read everything written so far and then sent a message.
-    /// Reading alone is not enough: the process may be killed before it acts on the data.
-    pub fn when_acted(self: &Arc<Self>, sink: &Arc<Sink>, call: Call) {
-        let life = Arc::downgrade(self);
+    /// Runs `callback` once the peer has read everything written so far and has then sent a
+    /// message. Reading alone is not enough, because the peer's process may be killed before it
+    /// acts on the data.
+    pub fn when_acted(self: &Arc<Self>, sink: &Arc<Sink>, callback: Call) {
+        let liveness = Arc::downgrade(self);
         let listen = move || {
-            let Some(life) = life.upgrade() else { return };
-            let mut questions = life.questions.lock();
-            let listeners = &mut questions.get_or_insert_default().listeners;
+            let Some(liveness) = liveness.upgrade() else {
+                return;
+            };
+            let mut pending = liveness.questions.lock();
+            let listeners = &mut pending.get_or_insert_default().listeners;
             if listeners.len() < WAITING_MAX {
-                listeners.push(call);
-                life.is_awaited.store(true, Ordering::Release);
+                listeners.push(callback);
+                liveness.is_awaited.store(true, Ordering::Release);
             }
         };
         self.when_read(sink, Box::new(listen));
@@ -150,18 +163,20 @@ impl PeerLiveness {
     /// Records that the peer sent a message.
     pub fn acted(&self) {
         if self.is_awaited.load(Ordering::Acquire) {
-            let calls = {
-                let mut questions = self.questions.lock();
+            let callbacks = {
+                let mut pending = self.questions.lock();
                 self.is_awaited.store(false, Ordering::Release);
-                let calls = std::mem::take(&mut questions.get_or_insert_default().listeners);
-                questions.take_if(|questions| questions.is_empty());
-                calls
+                let callbacks = std::mem::take(&mut pending.get_or_insert_default().listeners);
+                pending.take_if(|pending| pending.is_empty());
+                callbacks
             };
-            calls.into_iter().for_each(|call| call());
+            for callback in callbacks {
+                callback();
+            }
         }
     }
 
-    /// Time of the peer's last activity, by the node's clock.
+    /// Returns the time of the peer's last activity, by the node's clock.
     #[must_use]
     pub fn heard_at_ms(&self) -> u64 {
         self.heard_at_ms.load(Ordering::Relaxed)

@@ -1,20 +1,23 @@
-//! The outbound path: frames are encoded once per wire format, written directly to each connection,
-//! and queued only when the kernel takes no more.
+//! The code that sends WebSocket frames to clients. Frames are encoded once for each wire format
+//! and written directly to each connection. A frame is queued only if the kernel's send buffer is
+//! full.
 //!
-//! Frames bypass actor mailboxes, because an actor hop per frame costs several times as much.
-//! Nearly all the time of a large fan-out is spent in the kernel's send call, so throughput depends
-//! on the frames per write:
+//! Frames bypass actor mailboxes, because passing each frame through an actor would cost several
+//! times as much CPU. Sending to many subscribers spends nearly all of its time in the kernel's
+//! send call, so throughput depends on the number of frames in each write:
 //!
-//! * A burst of frames leaves as one write per reader.
-//! * The replies to all messages of one read leave as one write; the sink is corked meanwhile.
-//! * Acknowledgements from many streams to one producer leave as one write (`Sink::write_soon`).
-//! * The writes to many sockets share a system call where the kernel allows ([`batch`]).
+//! * A burst of frames is sent to each reader in one write.
+//! * The replies to all messages from one socket read are buffered and sent in one write.
+//! * The acknowledgements that many streams send to one producer are sent in one write
+//!   (`Sink::write_soon`).
+//! * Where the kernel supports it, one system call writes to many sockets ([`batch`]).
 //!
 //! # Layout
-//! * [`sink`]: the bounded write side of a connection, with its `transport`, `queue` and `bounds`
-//! * [`liveness`]: a connection's pings and idle detection
-//! * [`outlet`]: the write side of one join, open from the join reply to the join's end
-//! * [`fan_out`]: sends the same events to many outlets; [`roster`]: a set of subscribers
+//! * [`sink`] is the write side of a connection, including its bounded queue.
+//! * [`liveness`] sends pings and detects idle connections.
+//! * [`outlet`] sends events to one subscription (a Phoenix join) on a connection.
+//! * [`fan_out`] encodes the same events for many subscribers.
+//! * [`roster`] is a set of subscribers.
 
 pub mod batch;
 mod bounds;

@@ -1,8 +1,9 @@
-//! The write side of one join.
+//! The handle through which the server sends events to one subscriber. A subscriber is one Phoenix
+//! join, which is one connection's subscription to one topic.
 //!
-//! Frames that arrive before the join is answered are held and follow the reply. Frames that arrive
-//! after the outlet is closed are dropped. Whatever the timing, the client sees the reply first,
-//! then the events, then the end.
+//! Frames that are written before the join's reply are buffered, and are sent after the reply.
+//! Frames that are written after the join has ended are dropped. The client therefore always
+//! receives the reply first, then the events, and then the frame that ends the join.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
@@ -22,21 +23,21 @@ use tokio::sync::oneshot;
 use super::bounds::LARGE_FRAME_BYTES;
 use super::{Class, Outcome, Sink};
 
-/// Unique within the process.
+/// Identifies a subscriber within this process.
 pub type OutletId = u64;
 
 const PENDING: u8 = 0;
 const OPEN: u8 = 1;
 const CLOSED: u8 = 2;
 
-/// Maximum frames held until the join reply. Frames are shared, so this bounds their count rather
-/// than their bytes.
+/// The maximum number of frames that are buffered until the join reply. The limit counts frames
+/// instead of bytes, because subscribers share the frames' memory.
 const HELD_FRAMES_MAX: usize = 4_096;
 
-/// Tracks a connection's joins.
+/// The connection that a join belongs to.
 pub trait JoinOwner: Send + Sync + 'static {
-    /// The server has failed or closed a join, and has notified the client.
-    fn join_failed(&self, outlet: OutletId);
+    /// Called after the server has failed or closed a join and has notified the client.
+    fn join_failed(&self, subscriber_id: OutletId);
 }
 
 /// The write side of one join.
@@ -46,11 +47,13 @@ pub struct Outlet {
     sink: Arc<Sink>,
     version: Version,
     topic: SmolStr,
-    /// The client's spelling of the topic, if not canonical. The client ignores any other spelling.
+    /// The topic name as the client spelled it, if that differs from the canonical name. The client
+    /// ignores frames with any other spelling.
     written: Option<Box<str>>,
     /// Whether the client sent a `join_ref`.
     has_join_ref: bool,
-    /// The `join_ref` of pushes: the join's own, or its `ref` if it had none.
+    /// The `join_ref` to put in pushes. This is the `join_ref` of the join request, or its `ref` if
+    /// the request had no `join_ref`.
     push_ref: Ref,
     state: AtomicU8,
     /// Whether the final event has been sent.
@@ -58,25 +61,27 @@ pub struct Outlet {
     held: Mutex<Option<Box<EarlyFrames>>>,
 }
 
-/// Held until the join reply is sent.
+/// The state that is only needed until the join reply is sent.
 #[derive(Default)]
 struct EarlyFrames {
     frames: Vec<Bytes>,
-    /// Wakes the join that replaces this one.
+    /// Notifies a newer join of the same topic, which waits until this join has been replied to.
     answered: Option<oneshot::Sender<()>>,
-    /// The replaced join, whose `phx_close` follows the new join's reply.
+    /// The `join_ref` of the older join that this join replaces. The older join's `phx_close` is
+    /// sent after this join's reply.
     replaces: Option<Ref>,
 }
 
 impl Drop for EarlyFrames {
     fn drop(&mut self) {
-        if let Some(answered) = self.answered.take() {
-            let _nobody_waits = answered.send(());
+        if let Some(sender) = self.answered.take() {
+            // Sending fails only if the newer join has stopped waiting.
+            let _ = sender.send(());
         }
     }
 }
 
-/// The two references of the `phx_join` that an outlet answers.
+/// The `join_ref` and `ref` of a `phx_join` request.
 #[derive(Clone, Copy)]
 pub struct JoinRefs<'a> {
     pub join_ref: &'a Ref,
@@ -84,7 +89,7 @@ pub struct JoinRefs<'a> {
 }
 
 impl Outlet {
-    /// Creates an outlet that holds frames until the join is answered.
+    /// Creates a handle that buffers frames until the join reply is sent.
     #[must_use]
     pub fn new(
         id: OutletId,
@@ -126,9 +131,12 @@ impl Outlet {
 
     /// Sets the client's spelling of the topic.
     #[must_use]
-    pub fn written(self, written: &str) -> Self {
-        let written = (*written != *self.topic).then(|| written.into());
-        Self { written, ..self }
+    pub fn written(self, client_topic: &str) -> Self {
+        let client_topic = (*client_topic != *self.topic).then(|| client_topic.into());
+        Self {
+            written: client_topic,
+            ..self
+        }
     }
 
     #[must_use]
@@ -159,12 +167,12 @@ impl Outlet {
         self.written.as_deref().unwrap_or(&self.topic)
     }
 
-    /// The client's spelling, only if it is not canonical.
+    /// Returns the client's spelling of the topic if it differs from the canonical name.
     pub(super) fn other_name(&self) -> Option<&str> {
         self.written.as_deref()
     }
 
-    /// What a push to this join carries as `join_ref`.
+    /// Returns the `join_ref` to put in pushes to this subscriber.
     #[must_use]
     pub fn push_ref(&self) -> &Ref {
         &self.push_ref
@@ -176,38 +184,38 @@ impl Outlet {
         self.state.load(Ordering::Acquire) == CLOSED
     }
 
-    /// Whether the join has not been answered yet.
+    /// Returns whether the join reply has not been sent yet.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.state.load(Ordering::Acquire) == PENDING
     }
 
-    /// Resolves once the join is answered; `None` if it already is.
+    /// Returns a receiver that resolves once the join reply is sent, or `None` if the join is no
+    /// longer pending.
     pub(crate) fn when_answered(&self) -> Option<oneshot::Receiver<()>> {
-        let mut held = self.held.lock();
+        let mut early_frames = self.held.lock();
         if !self.is_pending() {
             return None;
         }
         let (sender, receiver) = oneshot::channel();
-        held.get_or_insert_default().answered = Some(sender);
+        early_frames.get_or_insert_default().answered = Some(sender);
         Some(receiver)
     }
 
-    /// Sends the ok reply followed by the held frames, and opens the outlet.
+    /// Accepts the join. Sends the ok reply, followed by the buffered frames.
     pub fn open(&self, reference: &Ref, response: &Json) -> Outcome {
         self.sink.write_with(Class::Control, || {
-            if self
-                .state
-                .compare_exchange(PENDING, OPEN, Ordering::AcqRel, Ordering::Acquire)
-                .is_err()
-            {
+            let opened =
+                self.state
+                    .compare_exchange(PENDING, OPEN, Ordering::AcqRel, Ordering::Acquire);
+            if opened.is_err() {
                 return Vec::new();
             }
             self.join_answer(reference, Status::Ok, response)
         })
     }
 
-    /// Answers the join with an error; the outlet is closed.
+    /// Rejects the join with an error reply, and closes the handle.
     pub fn refuse(&self, reference: &Ref, response: &Json) -> Outcome {
         self.sink.write_with(Class::Control, || {
             if self.state.swap(CLOSED, Ordering::AcqRel) != PENDING {
@@ -217,9 +225,10 @@ impl Outlet {
         })
     }
 
-    /// The reply, followed by the held frames if it is ok. Lets a replacing join begin.
+    /// Returns the join reply, followed by the buffered frames if the status is ok. Dropping the
+    /// buffer also wakes any newer join that is waiting to replace this one.
     fn join_answer(&self, reference: &Ref, status: Status, response: &Json) -> Vec<Bytes> {
-        let held = self.held.lock().take();
+        let early_frames = self.held.lock().take();
         let refs = (self.join_ref(), reference);
         let mut parts = vec![reply_frame(
             self.version,
@@ -229,10 +238,12 @@ impl Outlet {
             response,
         )];
 
-        let Some(mut held) = held else { return parts };
-        // V1 messages carry no join_ref, so this would close the new join at the client: it is left
-        // out.
-        if let (Version::V2, Some(replaced)) = (self.version, &held.replaces) {
+        let Some(mut early_frames) = early_frames else {
+            return parts;
+        };
+        // V1 messages have no `join_ref`, so a V1 client would apply this `phx_close` to the new
+        // join. It is therefore sent only on V2.
+        if let (Version::V2, Some(replaced)) = (self.version, &early_frames.replaces) {
             parts.push(end_frame(
                 self.version,
                 replaced,
@@ -243,12 +254,13 @@ impl Outlet {
         }
 
         if status == Status::Ok {
-            parts.append(&mut held.frames);
+            parts.append(&mut early_frames.frames);
         }
         parts
     }
 
-    /// Replies to a push. Works after the join has ended too, since a reply identifies its request.
+    /// Replies to a push. This also works after the join has ended, because the reply's `ref`
+    /// identifies the request.
     pub fn reply(&self, reference: &Ref, status: Status, response: &Json) -> Outcome {
         self.sink.write(
             Class::Control,
@@ -288,7 +300,8 @@ impl Outlet {
         )
     }
 
-    /// Records that the final event was sent, so the join may be evicted at the join limit.
+    /// Records that the topic's final event was sent. If the connection reaches its limit of joins,
+    /// this join may then be evicted.
     pub fn note_over(&self) {
         self.is_over.store(true, Ordering::Relaxed);
     }
@@ -318,9 +331,10 @@ impl Outlet {
         self.write(class, &[frame])
     }
 
-    /// A push that shares its payload with the other joins that get it, instead of copying it.
+    /// Encodes a push as a prefix, the payload and a suffix, so that the payload is shared with
+    /// other subscribers instead of copied.
     fn push_parts(&self, event: &str, payload: &Json) -> [Bytes; 3] {
-        // JSON holds no NUL, so one marks the payload's place.
+        // JSON text never contains a NUL byte, so a NUL can mark the position of the payload.
         let mut text = Vec::new();
         encode::push(
             &mut text,
@@ -331,7 +345,7 @@ impl Outlet {
             b"\0",
         );
 
-        let place = text.iter().position(|byte| *byte == 0).unwrap_or_default();
+        let payload_index = text.iter().position(|byte| *byte == 0).unwrap_or_default();
         let mut head = Vec::new();
         push_header(
             &mut head,
@@ -339,18 +353,18 @@ impl Outlet {
             text.len() - 1 + payload.as_bytes().len(),
         );
 
-        head.extend_from_slice(&text[..place]);
+        head.extend_from_slice(&text[..payload_index]);
         [
             head.into(),
             payload.bytes(),
-            Bytes::copy_from_slice(&text[place + 1..]),
+            Bytes::copy_from_slice(&text[payload_index + 1..]),
         ]
     }
 
     /// Pushes an event, waiting for queue capacity. Returns whether the join is still open.
     ///
     /// # Errors
-    /// `reader_stalled`: the peer read nothing for `stall_timeout`.
+    /// Fails with `reader_stalled` if the client reads nothing for `stall_timeout`.
     pub async fn push_when_ready(
         &self,
         event: &str,
@@ -366,41 +380,42 @@ impl Outlet {
         }
     }
 
-    /// Waits until there may be room for a stream again.
+    /// Waits until the connection's queue can accept stream chunks again, but at most for
+    /// `stall_timeout`.
     ///
     /// # Errors
-    /// `reader_stalled`: the peer read nothing for `stall_timeout`.
+    /// Fails with `reader_stalled` if the client reads nothing for `stall_timeout`.
     pub async fn until_drained(&self, stall_timeout: Duration) -> Result<(), ErrorCode> {
-        let taken_before = self.sink.taken_bytes();
+        let written_before = self.sink.taken_bytes();
         let waited = tokio::time::timeout(stall_timeout, self.sink.drained()).await;
-        if waited.is_err() && self.sink.taken_bytes() == taken_before {
+        if waited.is_err() && self.sink.taken_bytes() == written_before {
             return Err(ErrorCode::ReaderStalled);
         }
         Ok(())
     }
 
-    /// Writes encoded frames, or holds them while the join is pending.
+    /// Writes encoded frames, or buffers them while the join is pending.
     pub fn write(&self, class: Class, frames: &[Bytes]) -> Outcome {
-        let mut held = None;
+        let mut buffering_outcome = None;
         let outcome = self.sink.write_if(class, frames, || {
             let state = self.state.load(Ordering::Acquire);
             if state == PENDING {
-                // Runs under the sink's lock, so the join reply cannot be sent between the check
-                // and the hold.
-                held = Some(self.hold(frames));
+                // This closure runs under the sink's lock, so the join reply cannot be sent between
+                // checking the state and buffering the frames.
+                buffering_outcome = Some(self.hold(frames));
             }
             state == OPEN
         });
-        held.unwrap_or(outcome)
+        buffering_outcome.unwrap_or(outcome)
     }
 
     fn hold(&self, frames: &[Bytes]) -> Outcome {
-        let mut held = self.held.lock();
-        let held = held.get_or_insert_default();
-        if held.frames.len() + frames.len() > HELD_FRAMES_MAX {
+        let mut early_frames = self.held.lock();
+        let early_frames = early_frames.get_or_insert_default();
+        if early_frames.frames.len() + frames.len() > HELD_FRAMES_MAX {
             return Outcome::Full;
         }
-        held.frames.extend_from_slice(frames);
+        early_frames.frames.extend_from_slice(frames);
         Outcome::Taken
     }
 
@@ -468,12 +483,14 @@ impl Outlet {
         }
     }
 
-    /// Ends the join without sending anything: its connection closed, or another join replaced it.
+    /// Ends the join without sending anything. This is used when the connection has closed or
+    /// another join has replaced this join.
     pub fn silence(&self) {
         self.end(Vec::new);
     }
 
-    /// The reference in the join's final frame. On V1 this is the client's `join_ref`, if any.
+    /// Returns the reference to put in the join's final frame. On V1, this is the client's
+    /// `join_ref`, which may be null.
     fn end_ref(&self) -> &Ref {
         if self.version == Version::V1 {
             self.join_ref()
@@ -492,6 +509,8 @@ impl Outlet {
         }
     }
 
+    /// Closes the handle and sends `frames` as its last output. Returns `false` if the handle was
+    /// already closed.
     fn end(&self, frames: impl FnOnce() -> Vec<Bytes>) -> bool {
         let mut ended = false;
         self.sink.write_with(Class::Control, || {

@@ -1,20 +1,22 @@
-//! The bytes that wait for one connection.
+//! The queue of bytes that are waiting to be written to one connection.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes};
 
-/// Room for the replies to a typical read, so that appending them rarely reallocates.
+/// The initial capacity of the tail buffer. It fits the replies to a typical socket read, so
+/// appending them rarely reallocates.
 const TAIL_BYTES: usize = 1_024;
 
-/// Shared frames in order, followed by small ones that were encoded in place.
+/// A list of shared frames, followed by a tail buffer into which small frames are encoded directly.
 #[derive(Default)]
 pub(super) struct Queue {
     frames: VecDeque<Bytes>,
     tail: Vec<u8>,
     bytes: usize,
-    /// Bytes from the front through the end of the last snapshot.
+    /// The number of bytes from the front of the queue to the end of the last snapshot. A snapshot
+    /// is a large write that does not count against the queue's limit.
     snapshot_bytes: usize,
 }
 
@@ -23,12 +25,12 @@ impl Queue {
         self.bytes
     }
 
-    /// Bytes behind the last snapshot.
+    /// Returns the number of bytes that were queued after the last snapshot.
     pub fn backlog(&self) -> usize {
         self.bytes - self.snapshot_bytes
     }
 
-    /// Notes that what is queued ends with a snapshot.
+    /// Marks the current end of the queue as the end of a snapshot.
     pub fn end_snapshot(&mut self) {
         self.snapshot_bytes = self.bytes;
     }
@@ -58,9 +60,11 @@ impl Queue {
         self.bytes += self.tail.len() - before;
     }
 
+    /// Moves the contents of the tail buffer to the list of frames.
     fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
-            // Spare capacity would be memory that no limit counts.
+            // The buffer is shrunk to fit, because spare capacity would not count against any
+            // limit.
             self.frames
                 .push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
         }
@@ -73,10 +77,13 @@ impl Queue {
             .iter()
             .map(|frames| &**frames)
             .chain(Some(&*self.tail));
-        let filled = slices.iter_mut().zip(parts.filter(|part| !part.is_empty()));
+
+        let mut filled = 0;
+        for (slice, part) in slices.iter_mut().zip(parts.filter(|part| !part.is_empty())) {
+            *slice = IoSlice::new(part);
+            filled += 1;
+        }
         filled
-            .map(|(slice, part)| *slice = IoSlice::new(part))
-            .count()
     }
 
     /// Removes bytes from the front.

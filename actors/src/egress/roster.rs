@@ -1,22 +1,24 @@
-//! A set of subscribers, with fast iteration for fan-out and constant-time lookup by outlet.
+//! A set of subscribers, with fast iteration for broadcasts and constant-time lookup by subscriber
+//! id.
 
 use std::collections::HashMap;
 
 use super::OutletId;
 
-/// Something that belongs to one outlet.
+/// A value that belongs to one subscriber.
 pub trait OfOutlet {
     fn outlet_id(&self) -> OutletId;
 }
 
-/// Up to this size lookup is linear; a larger roster has an index.
+/// Sets up to this size use a linear search. Larger sets have an index.
 const UNINDEXED_MAX: usize = 16;
 
-/// An unordered set with one member per outlet. Insert, lookup and removal are O(1).
+/// An unordered set with one member for each subscriber id. Insertion, lookup and removal are O(1).
 #[derive(Debug)]
 pub struct Roster<T> {
     members: Vec<T>,
-    /// Index into `members`. Omitted for small rosters, which are the vast majority.
+    /// The position of each subscriber in `members`. Small sets, which are the vast majority, have
+    /// no index.
     places: Option<Box<Places>>,
 }
 
@@ -33,31 +35,31 @@ impl<T> Default for Roster<T> {
 
 impl<T: OfOutlet> Roster<T> {
     pub fn insert(&mut self, member: T) {
-        if let Some(places) = &mut self.places {
-            places.insert(member.outlet_id(), self.members.len());
+        if let Some(positions) = &mut self.places {
+            positions.insert(member.outlet_id(), self.members.len());
         }
         if self.members.is_empty() {
-            // Most rosters only ever have one member.
+            // Most sets never have more than one member.
             self.members.reserve_exact(1);
         }
 
         self.members.push(member);
         if self.places.is_none() && self.members.len() > UNINDEXED_MAX {
-            let places = (0..)
+            let positions = (0..)
                 .zip(&self.members)
-                .map(|(at, member)| (member.outlet_id(), at));
-            self.places = Some(Box::new(places.collect()));
+                .map(|(index, member)| (member.outlet_id(), index));
+            self.places = Some(Box::new(positions.collect()));
         }
     }
 
-    pub fn remove(&mut self, outlet: OutletId) -> Option<T> {
-        let at = self.place(outlet)?;
-        Some(self.remove_at(at))
+    pub fn remove(&mut self, subscriber_id: OutletId) -> Option<T> {
+        let index = self.place(subscriber_id)?;
+        Some(self.remove_at(index))
     }
 
-    pub fn get_mut(&mut self, outlet: OutletId) -> Option<&mut T> {
-        let at = self.place(outlet)?;
-        self.members.get_mut(at)
+    pub fn get_mut(&mut self, subscriber_id: OutletId) -> Option<&mut T> {
+        let index = self.place(subscriber_id)?;
+        self.members.get_mut(index)
     }
 
     pub fn iter(&self) -> std::slice::Iter<'_, T> {
@@ -68,13 +70,13 @@ impl<T: OfOutlet> Roster<T> {
         self.members.iter_mut()
     }
 
-    pub fn retain_mut(&mut self, mut keeps: impl FnMut(&mut T) -> bool) {
-        let mut at = 0;
-        while let Some(member) = self.members.get_mut(at) {
-            if keeps(member) {
-                at += 1;
+    pub fn retain_mut(&mut self, mut should_keep: impl FnMut(&mut T) -> bool) {
+        let mut index = 0;
+        while let Some(member) = self.members.get_mut(index) {
+            if should_keep(member) {
+                index += 1;
             } else {
-                drop(self.remove_at(at));
+                drop(self.remove_at(index));
             }
         }
     }
@@ -95,30 +97,30 @@ impl<T: OfOutlet> Roster<T> {
         self.members.is_empty()
     }
 
-    fn place(&self, outlet: OutletId) -> Option<usize> {
+    fn place(&self, subscriber_id: OutletId) -> Option<usize> {
         match &self.places {
             None => self
                 .members
                 .iter()
-                .position(|member| member.outlet_id() == outlet),
-            Some(places) => places.get(&outlet).copied(),
+                .position(|member| member.outlet_id() == subscriber_id),
+            Some(positions) => positions.get(&subscriber_id).copied(),
         }
     }
 
-    fn remove_at(&mut self, at: usize) -> T {
-        let removed = self.members.swap_remove(at);
-        if let Some(places) = &mut self.places {
-            places.remove(&removed.outlet_id());
-            if let Some(moved) = self.members.get(at) {
-                places.insert(moved.outlet_id(), at);
+    fn remove_at(&mut self, index: usize) -> T {
+        let removed = self.members.swap_remove(index);
+        if let Some(positions) = &mut self.places {
+            positions.remove(&removed.outlet_id());
+            if let Some(moved) = self.members.get(index) {
+                positions.insert(moved.outlet_id(), index);
             }
-            if places.is_empty() {
+            if positions.is_empty() {
                 self.places = None;
             }
         }
 
         if self.members.is_empty() {
-            // Free the allocation.
+            // Replacing the set frees its allocation.
             *self = Self::default();
         }
         removed

@@ -1,12 +1,12 @@
-//! The write side of a connection: bytes go to the kernel at once, and what it does not take waits
-//! in a bounded queue.
+//! A sink is the write side of a connection. It passes bytes to the kernel immediately, and puts
+//! any bytes that the kernel does not accept into a bounded queue.
 //!
-//! Any task may write here directly, without passing through a mailbox. Order is preserved because
-//! no write bypasses a non-empty queue. The connection's own loop drains the queue when the socket
-//! becomes writable.
+//! Any task may write to a sink directly, without going through an actor. Order is preserved
+//! because no write bypasses a non-empty queue. The connection's event loop drains the queue when
+//! the socket becomes writable.
 //!
-//! The transport lies inside the sink, so a write to a connection that keeps up touches one
-//! allocation.
+//! The transport is stored inline in the sink, so a write to a client that keeps up touches only
+//! one allocation.
 
 mod closing;
 
@@ -27,15 +27,15 @@ use super::{Class, SinkLimits, Transport, batch};
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Written to the kernel or queued.
+    /// The bytes were written to the kernel or queued.
     Taken,
-    /// The queue is full; nothing was written.
+    /// The queue is full, so nothing was written.
     Full,
     /// The connection is closing or closed.
     Gone,
 }
 
-/// Called when the queue has room again.
+/// A callback that runs when the queue has free capacity again.
 pub type Drained = Box<dyn FnOnce() + Send>;
 
 /// The write side of one connection.
@@ -47,19 +47,23 @@ pub struct Sink<T: ?Sized = dyn Transport> {
 
 #[derive(Default)]
 struct Inner {
-    /// `None` while nothing is queued: an idle connection holds no buffer.
+    /// This is `None` while nothing is queued, so that an idle connection needs no buffer.
     waiting: Option<Box<Waiting>>,
-    /// Total bytes accepted by the kernel. Distinguishes a stalled reader from a slow one.
+    /// The total number of bytes that the kernel has accepted. Callers use it to distinguish a
+    /// stalled reader from a slow reader.
     taken: u64,
     waker: Option<Waker>,
     state: State,
-    /// Whether the connection's loop is busy and will flush when done.
+    /// Whether writes are being queued because the connection's event loop is busy. The loop
+    /// flushes the queue when it has finished.
     corked: bool,
-    /// Whether a write that precedes the queue is in a [`batch`].
+    /// Whether a write is waiting in a [`batch`]. That write must be sent before anything in the
+    /// queue.
     is_batched: bool,
-    /// Whether the queued data was deferred for batching.
+    /// Whether the flush of the queued data may be delayed, so that more writes can be combined
+    /// with it.
     unhurried: bool,
-    /// Why we closed, if we did.
+    /// The close code, if the server has closed the connection.
     close_code: Option<CloseCode>,
 }
 
@@ -78,17 +82,18 @@ impl Inner {
     fn queued_bytes(&self) -> usize {
         self.waiting
             .as_ref()
-            .map_or(0, |waiting| waiting.queue.bytes())
+            .map_or(0, |pending| pending.queue.bytes())
     }
 
     /// Bytes queued after the last snapshot.
     fn backlog(&self) -> usize {
         self.waiting
             .as_ref()
-            .map_or(0, |waiting| waiting.queue.backlog())
+            .map_or(0, |pending| pending.queue.backlog())
     }
 
-    /// The queue, for adding to it. Wakes the connection's loop if it was empty.
+    /// Returns the queue so that the caller can add to it. Wakes the connection's event loop if the
+    /// queue was empty.
     fn queue(&mut self) -> &mut Queue {
         if self.may_write_now() {
             self.wake();
@@ -127,7 +132,7 @@ enum State {
 const PARTS_MAX: usize = 64;
 
 impl<T: Transport> Sink<T> {
-    /// The result coerces to `Arc<Sink>`.
+    /// Creates a sink. The result coerces to `Arc<Sink>`.
     #[must_use]
     pub fn new(transport: T, limits: SinkLimits) -> Arc<Self> {
         Arc::new(Self {
@@ -137,7 +142,7 @@ impl<T: Transport> Sink<T> {
         })
     }
 
-    /// For the connection's loop, which also reads from it.
+    /// Returns the transport, from which the connection's event loop also reads.
     pub fn transport(&self) -> &T {
         &self.transport
     }
@@ -149,16 +154,16 @@ impl Sink {
         self.write_if(class, parts, || true)
     }
 
-    /// Like [`Self::write`], but only if `still_wanted`, which runs under the same lock as the
-    /// write.
+    /// Like [`Self::write`], but writes only if `should_write` returns `true`. The check and the
+    /// write happen under the same lock.
     pub fn write_if(
         self: &Arc<Self>,
         class: Class,
         parts: &[Bytes],
-        still_wanted: impl FnOnce() -> bool,
+        should_write: impl FnOnce() -> bool,
     ) -> Outcome {
         let mut inner = self.inner.lock();
-        if inner.state != State::Open || !still_wanted() {
+        if inner.state != State::Open || !should_write() {
             return Outcome::Gone;
         }
 
@@ -188,24 +193,27 @@ impl Sink {
         self.write_locked(&mut inner, class, &parts)
     }
 
-    /// Queues a reply, as one text frame, for the connection's loop to write after other ready
-    /// tasks have run. This batches output from many tasks, such as the acknowledgements of one
-    /// producer's streams, into one write. `payload` runs under the sink's lock.
-    pub fn write_soon(&self, payload: impl FnOnce(&mut Vec<u8>)) -> Outcome {
+    /// Queues a reply as one text frame. The connection's event loop writes the frame after other
+    /// ready tasks have run. This combines the output of many tasks into one write, such as the
+    /// acknowledgements for all streams of one producer. `encode_payload` runs under the sink's
+    /// lock.
+    pub fn write_soon(&self, encode_payload: impl FnOnce(&mut Vec<u8>)) -> Outcome {
         let mut inner = self.inner.lock();
         if inner.state != State::Open {
             return Outcome::Gone;
         }
-        if let Err(refused) = self.admit(&mut inner, Class::Control) {
-            return refused;
+        if let Err(rejection) = self.admit(&mut inner, Class::Control) {
+            return rejection;
         }
         inner.unhurried |= inner.may_write_now();
-        inner.queue().encode(|out| encoder::push_text(out, payload));
+        inner
+            .queue()
+            .encode(|out| encoder::push_text(out, encode_payload));
         Outcome::Taken
     }
 
-    /// Queues all writes until [`Self::uncork`]. Called by the connection's loop around its own
-    /// work.
+    /// Queues all writes until [`Self::uncork`] is called. The connection's event loop does this
+    /// while it handles incoming messages, so that all replies are sent in one write.
     pub fn cork(&self) {
         self.inner.lock().corked = true;
     }
@@ -225,8 +233,8 @@ impl Sink {
         self.transport.descriptor()
     }
 
-    /// Ends this sink's part in a batch. `sent` is the result of its write, or `None` if that was
-    /// not tried.
+    /// Completes a batched write. `sent` is the result of the write, or `None` if the batch did not
+    /// attempt it.
     pub(super) fn end_batched(&self, frames: &Bytes, sent: Option<io::Result<usize>>) {
         let mut inner = self.inner.lock();
         inner.is_batched = false;
@@ -243,37 +251,38 @@ impl Sink {
     }
 
     fn write_locked(&self, inner: &mut Inner, class: Class, parts: &[Bytes]) -> Outcome {
-        if let Err(refused) = self.admit(inner, class) {
-            return refused;
+        if let Err(rejection) = self.admit(inner, class) {
+            return rejection;
         }
 
         let is_large = parts.iter().any(|part| part.len() > LARGE_FRAME_BYTES);
-        let is_exempt =
-            class == Class::Snapshot || is_large && inner.queued_bytes() <= self.limits.large_max;
+        let is_exempt_from_limit =
+            class == Class::Snapshot || (is_large && inner.queued_bytes() <= self.limits.large_max);
         let written = if inner.may_write_now() {
             self.write_now(inner, parts)
         } else {
             0
         };
         inner.enqueue(parts, written);
-        if let (true, Some(waiting)) = (is_exempt, &mut inner.waiting) {
-            waiting.queue.end_snapshot();
+        if is_exempt_from_limit && let Some(pending) = &mut inner.waiting {
+            pending.queue.end_snapshot();
         }
         Outcome::Taken
     }
 
     /// Checks a write against the queue limit of its class.
     fn admit(&self, inner: &mut Inner, class: Class) -> Result<(), Outcome> {
-        let (waiting, queue_max) = match class {
+        let (queued_bytes, queue_max) = match class {
             Class::Stream => (inner.queued_bytes(), self.limits.stream_max),
-            // Same threshold as `when_drained`, so a writer that waits for it is then admitted.
+            // An earlier snapshot is still queued. This check uses the same threshold as
+            // `when_drained`, so a writer that has waited for that callback is admitted.
             Class::Snapshot if inner.backlog() < inner.queued_bytes() && !self.has_room(inner) => {
                 return Err(Outcome::Full);
             }
             Class::Snapshot | Class::Broadcast => (inner.backlog(), self.limits.broadcast_max),
             Class::Control => (inner.backlog(), self.limits.control_max),
         };
-        if waiting > queue_max {
+        if queued_bytes > queue_max {
             if class == Class::Control {
                 // The peer keeps sending requests without reading the replies.
                 self.close_locked(
@@ -327,46 +336,46 @@ impl Sink {
     /// Drains the queue as far as the kernel takes it. Called by the connection's loop.
     ///
     /// # Errors
-    /// The connection is dead.
+    /// Fails if the connection is dead.
     pub fn flush(&self) -> io::Result<Flushed> {
-        let (result, drained) = {
+        let (result, callbacks) = {
             let mut inner = self.inner.lock();
             let result = self.flush_locked(&mut inner);
-            let has_room = self.has_room(&inner);
-            let waiting = inner.waiting.as_mut().filter(|_| has_room);
-            let drained = waiting
-                .map(|waiting| std::mem::take(&mut waiting.drained))
-                .unwrap_or_default();
-            inner.waiting.take_if(|waiting| waiting.queue.bytes() == 0);
-            (result, drained)
+            let mut callbacks = Vec::new();
+            if self.has_room(&inner)
+                && let Some(pending) = &mut inner.waiting
+            {
+                callbacks = std::mem::take(&mut pending.drained);
+            }
+            inner.waiting.take_if(|pending| pending.queue.bytes() == 0);
+            (result, callbacks)
         };
 
-        for call in drained {
-            call();
+        for callback in callbacks {
+            callback();
         }
         result
     }
 
     fn flush_locked(&self, inner: &mut Inner) -> io::Result<Flushed> {
         if inner.state == State::Dead {
-            // A write has failed, so whatever is queued would follow a gap.
+            // An earlier write has failed, so sending the queued bytes would leave a gap in the
+            // output.
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         if inner.is_batched {
             return Ok(Flushed::Blocked);
         }
 
-        while let Some(waiting) = inner
-            .waiting
-            .as_mut()
-            .filter(|waiting| waiting.queue.bytes() > 0)
+        while let Some(pending) = &mut inner.waiting
+            && pending.queue.bytes() > 0
         {
             let mut slices = [IoSlice::new(&[]); PARTS_MAX];
-            let parts = waiting.queue.front(&mut slices);
+            let parts = pending.queue.front(&mut slices);
             match self.transport.try_write(&slices[..parts]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
-                    waiting.queue.advance(written);
+                    pending.queue.advance(written);
                     inner.taken += written as u64;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -386,48 +395,48 @@ impl Sink {
         })
     }
 
-    /// Bytes in the queue that count against its bound.
+    /// Returns the number of queued bytes that count against the queue's limit.
     #[must_use]
     pub fn backlog(&self) -> usize {
         self.inner.lock().backlog()
     }
 
-    /// Bytes in the queue.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.inner.lock().queued_bytes()
     }
 
-    /// Bytes the kernel has taken since the start.
+    /// Returns the total number of bytes that the kernel has accepted.
     #[must_use]
     pub fn taken_bytes(&self) -> u64 {
         self.inner.lock().taken
     }
 
-    /// Whether the queue has room for a stream.
+    /// Returns whether the queue is empty enough to accept stream chunks again.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.has_room(&self.inner.lock())
     }
 
-    /// Calls back once the queue has room for a stream again: at once if it has.
-    pub fn when_drained(&self, call: Drained) {
+    /// Runs `callback` once the queue is empty enough to accept stream chunks, which may be
+    /// immediately.
+    pub fn when_drained(&self, callback: Drained) {
         let mut inner = self.inner.lock();
         let is_full = inner.state == State::Open && !self.has_room(&inner);
-        if let Some(waiting) = inner.waiting.as_mut().filter(|_| is_full) {
-            waiting.drained.push(call);
+        if is_full && let Some(pending) = &mut inner.waiting {
+            pending.drained.push(callback);
             return;
         }
         drop(inner);
-        call();
+        callback();
     }
 
-    /// Waits until the queue has room for a stream again, or the connection is gone.
+    /// Waits until the queue is empty enough to accept stream chunks, or the connection has closed.
     pub async fn drained(&self) {
         let (sender, drained) = oneshot::channel();
         self.when_drained(Box::new(move || sender.send(()).unwrap_or_default()));
         // A dead connection drops the sender.
-        let _gone = drained.await;
+        let _ = drained.await;
     }
 
     /// Registers the waker of the connection's loop, and returns any work already pending.
@@ -445,11 +454,13 @@ impl Sink {
             return Work::Now;
         }
 
-        let unhurried = std::mem::take(&mut inner.unhurried);
-        match inner.waiting.is_none() {
-            true => Work::Nothing,
-            false if unhurried => Work::Soon,
-            false => Work::Now,
+        let can_delay = std::mem::take(&mut inner.unhurried);
+        if inner.waiting.is_none() {
+            Work::Nothing
+        } else if can_delay {
+            Work::Soon
+        } else {
+            Work::Now
         }
     }
 
@@ -463,7 +474,7 @@ impl Sink {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     Nothing,
-    /// After other ready tasks have run, since they may add more.
+    /// Flush after other ready tasks have run, because they may add more data.
     Soon,
     Now,
 }
@@ -473,7 +484,8 @@ pub enum Work {
 pub enum Flushed {
     /// The queue is empty.
     Empty,
-    /// The socket would block, or a batch is writing to it. Either wakes the loop again.
+    /// The socket would block, or a batch is writing to it. In both cases, the event loop is woken
+    /// again later.
     Blocked,
     /// The queue is empty and the close frame has gone out.
     Closed,

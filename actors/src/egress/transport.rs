@@ -1,23 +1,25 @@
-//! What a sink writes to.
+//! The interface through which outgoing bytes are written to a TCP, TLS or in-memory connection.
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
 
 /// Non-blocking writes to a connection.
 pub trait Transport: Send + Sync + 'static {
-    /// Writes what is possible without waiting.
+    /// Writes as many bytes as possible without blocking, and returns their number.
     ///
     /// # Errors
-    /// `WouldBlock` when nothing can be written now; anything else means that the connection is
-    /// dead.
+    /// Fails with `WouldBlock` if nothing can be written now. Any other error means that the
+    /// connection is dead.
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
 
-    /// Whether accepted bytes are still buffered, as with TLS. The connection's loop flushes them.
+    /// Returns whether accepted bytes are still buffered, as can happen with TLS. The connection's
+    /// event loop flushes those bytes.
     fn holds_back(&self) -> bool {
         false
     }
 
-    /// The socket, if bytes go to it unchanged, so that a [`super::batch`] may write them.
+    /// Returns the socket if bytes are written to it unchanged. A [`super::batch`] can then write
+    /// to the socket directly.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
     }

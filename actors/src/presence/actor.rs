@@ -15,14 +15,14 @@ impl Worker for Presence {
         // A tick scheduled before a restart never arrives.
         self.state.lock().tick_pending = false;
         self.inbox.attach(actor);
-        // Flush changes left over from before a restart.
+        // The actor may have unflushed changes from before a restart.
         self.inbox.wake_anyway();
     }
 
     async fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, wake: Wake) {
-        // Run the callbacks outside the lock: they may call back into presence.
-        self.apply_pending(actor, &wake)
-            .into_iter()
-            .for_each(|call| call());
+        // The callbacks run after the lock is released, because they may call back into presence.
+        for callback in self.apply_pending(actor, &wake) {
+            callback();
+        }
     }
 }

@@ -1,6 +1,6 @@
-//! Compact storage for topics with no local watcher or member and few remote entries, mostly the
-//! own topics of remote agents. A full topic takes about a kilobyte; a sleeping one takes a tenth
-//! of that.
+//! Compact storage for presence topics that have no local watcher or member and only a few entries
+//! from other nodes. These are mostly the `agent:<id>` topics of agents on other nodes. A normal
+//! topic takes about a kilobyte, and a compact topic takes a tenth of that.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,20 +9,22 @@ use muster_protocol::agents::presence::{Meta, TopicPresence, track_number};
 use muster_protocol::cluster::presence::EntryId;
 use smol_str::SmolStr;
 
-/// Maximum metas on a sleeping topic, since they are searched linearly.
+/// The maximum number of metas (presence entries) in a compact topic. It is small because the metas
+/// are searched linearly.
 const METAS_MAX: usize = 4;
 
-/// Sleeping topics and their metas. No entry is empty.
+/// The keys and metas of each compact topic. A topic without metas is removed.
 #[derive(Default)]
 pub(super) struct Asleep(HashMap<SmolStr, Vec<(SmolStr, Arc<Meta>)>>);
 
 impl Asleep {
-    /// Applies a remote change to a topic that is not awake. Returns `false` if the topic must be
-    /// woken first.
+    /// Applies a change from another node to a topic that has no normal representation. Returns
+    /// `false` if the topic has outgrown compact storage, in which case the caller must restore the
+    /// topic and apply the change there.
     pub fn note(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>) -> bool {
         if let Some(metas) = self.0.get_mut(&id.topic) {
             let is_other =
-                |(key, known): &(SmolStr, Arc<Meta>)| *key != id.key || known.id != id.track;
+                |(key, stored): &(SmolStr, Arc<Meta>)| *key != id.key || stored.id != id.track;
             metas.retain(is_other);
             match meta {
                 Some(_) if metas.len() >= METAS_MAX => return false,
@@ -40,12 +42,13 @@ impl Asleep {
         true
     }
 
-    /// Puts an unwatched topic to sleep if it has few entries, all remote, and returns whether it
-    /// did. An empty topic is accepted but not stored.
+    /// Stores an unwatched topic in compact form if it has only a few entries, all from other
+    /// nodes. Returns whether the caller can drop the normal representation. This is also true for
+    /// an empty topic, which is not stored.
     pub fn takes(&mut self, topic: &SmolStr, presence: &TopicPresence) -> bool {
-        let may_sleep = |meta: &Arc<Meta>| track_number(meta.id) != meta.id;
+        let is_remote = |meta: &Arc<Meta>| track_number(meta.id) != meta.id;
         let metas: Vec<_> = presence.metas().take(METAS_MAX + 1).collect();
-        if metas.len() > METAS_MAX || !metas.iter().all(|(_, meta)| may_sleep(meta)) {
+        if metas.len() > METAS_MAX || !metas.iter().all(|(_, meta)| is_remote(meta)) {
             return false;
         }
 
@@ -60,12 +63,12 @@ impl Asleep {
         true
     }
 
-    /// A sleeping topic's metas, without waking it.
+    /// Returns the metas of a compact topic.
     pub fn of(&self, topic: &str) -> &[(SmolStr, Arc<Meta>)] {
         self.0.get(topic).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Removes a sleeping topic and returns its metas.
+    /// Removes a topic from compact storage and returns its metas.
     pub fn wake(&mut self, topic: &SmolStr) -> Vec<(SmolStr, Arc<Meta>)> {
         self.0.remove(topic).unwrap_or_default()
     }

@@ -1,8 +1,11 @@
-//! Tracks who is on each topic and publishes it to watchers.
+//! Tracks who is present on each topic, and publishes that list to the clients that watch the
+//! topic. As in Phoenix Presence, each connection adds one *meta* (a JSON object of public fields)
+//! under a key such as the agent's id.
 //!
-//! All snapshots and diffs of a topic are sent from here, in one order. Changes are coalesced for
-//! [`COALESCE_MS`] into one diff. New watchers get their snapshot in the same flush, right after
-//! that diff, so each sees every entry once. The first change after a pause is sent at once.
+//! One actor sends all snapshots and diffs, so all watchers see them in the same order. Changes are
+//! combined into one diff for [`COALESCE_MS`], except that the first change after an idle period is
+//! sent immediately. A new watcher gets its snapshot in the same flush, right after the diff, so
+//! the watcher sees every entry exactly once.
 //!
 //! A flush sends local changes to the other nodes first. Remote changes arrive as ordinary
 //! commands, apply to the same topics, and reach watchers with the next flush.
@@ -63,27 +66,32 @@ pub struct Presence {
     metrics: Arc<Metrics>,
     cluster: Arc<dyn Cluster>,
     elsewhere: RemoteAgents,
-    /// Bytes of peer messages pending in the inbox.
+    /// The size of the messages from other nodes that are waiting in the inbox.
     said_bytes: AtomicUsize,
     said_bytes_max: usize,
-    /// Peer messages dropped on overflow since the last log entry.
+    /// The number of messages from other nodes that were dropped because of that limit and have not
+    /// been logged yet.
     said_dropped: AtomicU64,
+    /// The limit for the events from other nodes that wait for the next flush.
     tells_bytes_max: usize,
 }
 
 struct State {
     topics: HashMap<SmolStr, Topic>,
     asleep: Asleep,
+    /// The topics that the next flush must visit.
     dirty: BTreeSet<SmolStr>,
     replicas: Replicas,
     /// Events from other nodes, delivered with the next flush.
     tells: Vec<Tell>,
     tells_bytes: usize,
-    /// Replication items rejected since the last log entry.
+    /// The number of rejected updates from other nodes that have not been logged yet.
     refused: u64,
+    /// A random value that makes this node's `phx_ref` values unique.
     salt: u64,
     refs: u64,
     flushed_at_ms: Option<u64>,
+    /// The earliest time at which local changes are next sent to other nodes.
     next_push_ms: u64,
     tick_pending: bool,
     /// Callbacks waiting for the next flush.
@@ -139,7 +147,7 @@ enum Command {
         number: u64,
     },
     Told(FlushCallback),
-    /// A watcher's connection has room again.
+    /// The queue of a slow watcher's connection has free capacity again.
     Drained {
         topic: SmolStr,
         outlet: OutletId,
@@ -171,7 +179,7 @@ impl PublicMeta {
     }
 }
 
-/// A tracked meta, untracked on drop.
+/// A meta that has been added to a topic. Dropping this guard removes the meta.
 pub struct Tracked {
     presence: Arc<Presence>,
     topic: SmolStr,
@@ -182,21 +190,21 @@ pub struct Tracked {
 
 impl Tracked {
     /// Replaces the fields. Does nothing if they are unchanged.
-    pub fn update(&mut self, shown: &PublicMeta) {
-        if self.shown == *shown {
+    pub fn update(&mut self, public_meta: &PublicMeta) {
+        if self.shown == *public_meta {
             return;
         }
 
-        self.shown = shown.clone();
+        self.shown = public_meta.clone();
         let topic = self.topic.clone();
         let key = self.key.clone();
         let command = Command::Update {
             topic,
             key,
             id: self.id,
-            shown: shown.clone(),
+            shown: public_meta.clone(),
         };
-        let _closed = self.presence.inbox.push_always(command);
+        let _ = self.presence.inbox.push_always(command);
     }
 }
 
@@ -204,7 +212,7 @@ impl Drop for Tracked {
     fn drop(&mut self) {
         let topic = std::mem::take(&mut self.topic);
         let key = std::mem::take(&mut self.key);
-        let _closed = self.presence.inbox.push_always(Command::Untrack {
+        let _ = self.presence.inbox.push_always(Command::Untrack {
             topic,
             key,
             id: self.id,
@@ -244,13 +252,13 @@ impl Presence {
         worker::child(self)
     }
 
-    /// Tracks a meta under a key.
+    /// Adds a meta to a topic under `key`. The meta stays until the returned guard is dropped.
     #[must_use]
     pub fn track(
         self: &Arc<Self>,
         topic: impl Into<SmolStr>,
         key: impl Into<SmolStr>,
-        shown: PublicMeta,
+        public_meta: PublicMeta,
     ) -> Tracked {
         let id = self.next_track.fetch_add(1, Ordering::Relaxed);
         let topic = topic.into();
@@ -259,49 +267,49 @@ impl Presence {
             topic: topic.clone(),
             key: key.clone(),
             id,
-            shown: shown.clone(),
+            shown: public_meta.clone(),
         };
-        let _closed = self.inbox.push_always(command);
+        let _ = self.inbox.push_always(command);
         Tracked {
             presence: self.clone(),
             topic,
             key,
             id,
-            shown,
+            shown: public_meta,
         }
     }
 
-    /// Sends `presence_state` to an outlet, then every diff. Both omit the `hidden` keys, entries
-    /// that `viewer` may not see, and entries outside `view`.
+    /// Sends `presence_state` to a subscriber, followed by every later diff. Both omit the `hidden`
+    /// keys, the entries that `viewer` may not see, and the entries outside `view`.
     #[must_use]
     pub fn watch(
         self: &Arc<Self>,
         topic: &str,
-        outlet: &Arc<Outlet>,
+        subscriber: &Arc<Outlet>,
         viewer: Viewer,
         view: View,
         hidden: Option<Arc<Hidden>>,
     ) -> Watching {
         let topic = SmolStr::from(topic);
         let watcher = Watcher {
-            outlet: outlet.clone(),
+            outlet: subscriber.clone(),
             viewer,
             view: Arc::new(view),
             hidden,
         };
 
-        let _closed = self.inbox.push_always(Command::Watch {
+        let _ = self.inbox.push_always(Command::Watch {
             topic: topic.clone(),
             watcher,
         });
         Watching {
             presence: self.clone(),
             topic,
-            outlet: outlet.id(),
+            outlet: subscriber.id(),
         }
     }
 
-    /// The agents watching any topic on this node.
+    /// Returns the agents that are watching any topic on this node.
     #[must_use]
     pub fn viewers(&self) -> HashSet<AgentId> {
         let state = self.state.lock();
@@ -311,11 +319,11 @@ impl Presence {
 
     /// Replaces the keys hidden from an agent, on every topic it watches.
     pub fn hide(&self, viewer: AgentId, hidden: Option<Arc<Hidden>>) {
-        let _closed = self.inbox.push_always(Command::Hide { viewer, hidden });
+        let _ = self.inbox.push_always(Command::Hide { viewer, hidden });
     }
 
-    /// Sends an event to the topic's watchers that can see `key`, on all nodes. On other nodes it
-    /// is ordered after all earlier changes.
+    /// Sends an event to those watchers of the topic, on all nodes, that can see `key`. Other nodes
+    /// deliver the event after all earlier presence changes.
     pub fn tell(&self, topic: &str, key: &str, event: &'static str, payload: Json) {
         let command = Command::Tell {
             topic: topic.into(),
@@ -323,13 +331,13 @@ impl Presence {
             event,
             payload,
         };
-        let _closed = self.inbox.push_always(command);
+        let _ = self.inbox.push_always(command);
     }
 
-    /// Call once a second. Disconnects stalled watchers, and sends peers a digest so they can
-    /// detect missed changes.
+    /// Disconnects stalled watchers, and sends other nodes a digest so that they can detect missed
+    /// changes. This must be called once a second.
     pub fn every_second(&self) {
-        let _closed = self.inbox.push_always(Command::Second);
+        let _ = self.inbox.push_always(Command::Second);
     }
 
     /// Applies pending commands and flushes if due. Returns the callbacks that are ready to run.
@@ -359,7 +367,8 @@ impl Presence {
         }
 
         state.flush(self);
-        // Measured from the end of the flush, so a large one leaves time for other work.
+        // The interval starts at the end of the flush, so that a large flush leaves time for other
+        // work.
         state.flushed_at_ms = Some(self.environment.monotonic_ms());
         if state.has_news() {
             state.tick_pending = true;
@@ -388,24 +397,24 @@ impl State {
         }
     }
 
-    /// Whether there is something to flush.
+    /// Returns whether there is anything to flush.
     fn has_news(&self) -> bool {
         !self.dirty.is_empty() || !self.tells.is_empty() || self.replicas.has_news()
     }
 
-    fn apply(&mut self, command: Command, node: &Arc<Presence>) {
+    fn apply(&mut self, command: Command, service: &Arc<Presence>) {
         match command {
             Command::Track {
                 topic,
                 key,
                 id,
-                shown,
+                shown: public_meta,
             } => {
                 let phx_ref = self.next_ref();
                 let meta = self
                     .topic(&topic)
                     .presence
-                    .track(&key, shown.meta(id, phx_ref));
+                    .track(&key, public_meta.meta(id, phx_ref));
                 self.replicas.put(EntryId::new(&topic, &key, id), meta);
                 self.dirty.insert(topic);
             }
@@ -413,19 +422,21 @@ impl State {
                 topic,
                 key,
                 id,
-                shown,
+                shown: public_meta,
             } => {
                 let phx_ref = self.next_ref();
-                if let Some(entry) = self.topics.get_mut(&topic)
-                    && let Some(meta) = entry.presence.update(&key, shown.meta(id, phx_ref))
+                if let Some(topic_state) = self.topics.get_mut(&topic)
+                    && let Some(meta) = topic_state
+                        .presence
+                        .update(&key, public_meta.meta(id, phx_ref))
                 {
                     self.replicas.put(EntryId::new(&topic, &key, id), meta);
                     self.dirty.insert(topic);
                 }
             }
             Command::Untrack { topic, key, id } => {
-                if let Some(entry) = self.topics.get_mut(&topic) {
-                    entry.presence.untrack(&key, id);
+                if let Some(topic_state) = self.topics.get_mut(&topic) {
+                    topic_state.presence.untrack(&key, id);
                     self.replicas.remove(EntryId::new(&topic, &key, id));
                     self.dirty.insert(topic);
                 }
@@ -434,16 +445,19 @@ impl State {
                 self.topic(&topic).newcomers.insert(watcher);
                 self.dirty.insert(topic);
             }
-            Command::Unwatch { topic, outlet } => {
-                if let Some(entry) = self.topics.get_mut(&topic) {
-                    entry.watchers.remove(outlet);
-                    entry.newcomers.remove(outlet);
-                    entry.behind.remove(outlet);
-                    // Lets the next flush remove the topic if it is unused.
+            Command::Unwatch {
+                topic,
+                outlet: subscriber_id,
+            } => {
+                if let Some(topic_state) = self.topics.get_mut(&topic) {
+                    topic_state.watchers.remove(subscriber_id);
+                    topic_state.newcomers.remove(subscriber_id);
+                    topic_state.behind.remove(subscriber_id);
+                    // Marking the topic lets the next flush remove it if it is now unused.
                     self.dirty.insert(topic);
                 }
             }
-            Command::Hide { viewer, hidden } => self.hide(viewer, hidden.as_ref(), node),
+            Command::Hide { viewer, hidden } => self.hide(viewer, hidden.as_ref(), service),
             Command::Tell {
                 topic,
                 key,
@@ -451,49 +465,56 @@ impl State {
                 payload,
             } => {
                 self.replicas.tell(&topic, &key, event, &payload);
-                if let Some(entry) = self.topics.get_mut(&topic) {
-                    entry.tell_about(&topic, &key, event, payload, node);
+                if let Some(topic_state) = self.topics.get_mut(&topic) {
+                    topic_state.tell_about(&topic, &key, event, payload, service);
                 }
             }
             Command::Observe {
                 topic,
-                number,
+                number: observer_id,
                 observer,
             } => {
-                self.topic(&topic).observe(number, observer);
+                self.topic(&topic).observe(observer_id, observer);
                 self.replicas.watch(&topic, true);
                 self.dirty.insert(topic);
             }
-            Command::Unobserve { topic, number } => {
-                if let Some(entry) = self.topics.get_mut(&topic) {
-                    entry.ignore(number);
-                    self.replicas.watch(&topic, !entry.observers.is_empty());
+            Command::Unobserve {
+                topic,
+                number: observer_id,
+            } => {
+                if let Some(topic_state) = self.topics.get_mut(&topic) {
+                    topic_state.ignore(observer_id);
+                    self.replicas
+                        .watch(&topic, !topic_state.observers.is_empty());
                     self.dirty.insert(topic);
                 }
             }
-            Command::Told(call) => self.told.push(call),
-            Command::Drained { topic, outlet } => {
-                if let Some(entry) = self.topics.get_mut(&topic)
-                    && let Some(behind) = entry.behind.remove(outlet)
+            Command::Told(callback) => self.told.push(callback),
+            Command::Drained {
+                topic,
+                outlet: subscriber_id,
+            } => {
+                if let Some(topic_state) = self.topics.get_mut(&topic)
+                    && let Some(slow_watcher) = topic_state.behind.remove(subscriber_id)
                 {
-                    entry.newcomers.insert(behind.watcher);
+                    topic_state.newcomers.insert(slow_watcher.watcher);
                     self.dirty.insert(topic);
                 }
             }
             Command::Second => {
-                let now_ms = node.environment.monotonic_ms();
-                for entry in self.topics.values_mut() {
-                    entry
+                let now_ms = service.environment.monotonic_ms();
+                for topic_state in self.topics.values_mut() {
+                    topic_state
                         .behind
-                        .retain_mut(|behind| !behind.has_stalled(now_ms));
+                        .retain_mut(|slow_watcher| !slow_watcher.has_stalled(now_ms));
                 }
-                self.second_across(node);
+                self.second_across(service);
             }
-            Command::Node(from) => self.across(from, node),
+            Command::Node(event) => self.across(event, service),
         }
     }
 
-    /// Returns a topic, creating or waking it if needed. Changes are published with the next flush.
+    /// Returns a topic, and creates it or restores it from compact storage if necessary.
     fn topic(&mut self, name: &SmolStr) -> &mut Topic {
         self.topics.entry(name.clone()).or_insert_with(|| {
             let mut topic = Topic::default();
@@ -509,14 +530,14 @@ impl State {
         phx_ref(self.salt, self.refs)
     }
 
-    fn flush(&mut self, node: &Arc<Presence>) {
-        // Replicate first, since local fan-out may be slow.
-        self.push_across(node);
+    fn flush(&mut self, service: &Arc<Presence>) {
+        // Changes go to the other nodes first, because sending to local watchers may be slow.
+        self.push_across(service);
         for name in std::mem::take(&mut self.dirty) {
             let Some(topic) = self.topics.get_mut(&name) else {
                 continue;
             };
-            topic.flush(&name, node);
+            topic.flush(&name, service);
             if topic.is_unwatched() && self.asleep.takes(&name, &topic.presence) {
                 self.topics.remove(&name);
             } else if !topic.newcomers.is_empty() {
@@ -524,15 +545,15 @@ impl State {
             }
         }
 
-        self.tell_from_across(node);
+        self.tell_from_across(service);
     }
 
-    /// Updates a viewer's hidden keys, and sends the difference as leaves and joins to its watchers
-    /// only.
-    fn hide(&mut self, viewer: AgentId, hidden: Option<&Arc<Hidden>>, node: &Arc<Presence>) {
+    /// Replaces the keys that are hidden from one agent. That agent's watchers receive the
+    /// difference as joins and leaves.
+    fn hide(&mut self, viewer: AgentId, hidden: Option<&Arc<Hidden>>, service: &Arc<Presence>) {
         for (name, topic) in &mut self.topics {
-            let behind = topic.behind.iter_mut().map(|behind| &mut behind.watcher);
-            for watcher in topic.newcomers.iter_mut().chain(behind) {
+            let slow = topic.behind.iter_mut().map(|slow| &mut slow.watcher);
+            for watcher in topic.newcomers.iter_mut().chain(slow) {
                 if watcher.viewer.agent == Some(viewer) {
                     watcher.hidden = hidden.cloned();
                 }
@@ -544,8 +565,12 @@ impl State {
                 .iter_mut()
                 .filter(|watcher| watcher.viewer.agent == Some(viewer))
             {
-                let before = std::mem::replace(&mut watcher.hidden, hidden.cloned());
-                let was_hidden = |key: &str| before.as_ref().is_some_and(|set| set.contains(key));
+                let previously_hidden = std::mem::replace(&mut watcher.hidden, hidden.cloned());
+                let was_hidden = |key: &str| {
+                    previously_hidden
+                        .as_ref()
+                        .is_some_and(|set| set.contains(key))
+                };
                 let appears = |key: &str| was_hidden(key) && watcher.knows(key);
                 let vanishes = |key: &str| !was_hidden(key) && !watcher.knows(key);
                 let presence = &topic.presence;
@@ -560,7 +585,7 @@ impl State {
                 }
             }
 
-            topic.tell(name, node, |watcher| diffs.remove(&watcher.outlet.id()));
+            topic.tell(name, service, |watcher| diffs.remove(&watcher.outlet.id()));
         }
     }
 }

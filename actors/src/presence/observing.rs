@@ -1,5 +1,5 @@
-//! Presence observers: callbacks that learn which keys joined or left, and relay that in their own
-//! format.
+//! Presence observers are callbacks inside the server that are notified when keys join or leave a
+//! topic. They let other protocols relay presence in their own format.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use smol_str::SmolStr;
 use super::watching::Topic;
 use super::{Command, FlushCallback, Presence};
 
-/// Each changed key once, with its fields, or `None` if it has left.
+/// One element for each changed key, with the key's fields, or `None` if the key has left.
 pub type Changes = Vec<(SmolStr, Option<Json>)>;
 
 /// Receives a topic's presence changes.
@@ -22,7 +22,8 @@ pub trait Observer: Send + Sync + 'static {
     fn observe(&self, changes: Changes);
 }
 
-/// For a caller that only needs a channel's remote entries to be on this node.
+/// An observer that ignores all changes. Registering it still makes other nodes send the topic's
+/// entries to this node.
 impl Observer for () {
     fn observe(&self, _: Changes) {}
 }
@@ -40,7 +41,7 @@ impl Drop for Observing {
             topic: std::mem::take(&mut self.topic),
             number: self.number,
         };
-        let _closed = self.presence.inbox.push_always(command);
+        let _ = self.presence.inbox.push_always(command);
     }
 }
 
@@ -54,87 +55,83 @@ pub(super) struct Observed {
 impl Presence {
     #[must_use]
     pub fn observe(self: &Arc<Self>, topic: SmolStr, observer: Arc<dyn Observer>) -> Observing {
-        let number = self.next_track.fetch_add(1, Ordering::Relaxed);
-        let _closed = self.inbox.push_always(Command::Observe {
+        let observer_id = self.next_track.fetch_add(1, Ordering::Relaxed);
+        let _ = self.inbox.push_always(Command::Observe {
             topic: topic.clone(),
-            number,
+            number: observer_id,
             observer,
         });
 
         Observing {
             presence: self.clone(),
             topic,
-            number,
+            number: observer_id,
         }
     }
 
-    /// Runs `call` once all changes so far have been published locally and sent to the other nodes.
-    pub fn when_told(&self, call: FlushCallback) {
-        let _closed = self.inbox.push_always(Command::Told(call));
+    /// Runs `callback` once all changes so far have been published locally and sent to the other
+    /// nodes.
+    pub fn when_told(&self, callback: FlushCallback) {
+        let _ = self.inbox.push_always(Command::Told(callback));
     }
 
-    /// The key and fields of every meta on a topic. A key appears once per meta.
+    /// Returns the key and fields of every meta (presence entry) on a topic. A key appears once for
+    /// each of its connections.
     #[must_use]
     pub fn entries(&self, topic: &str) -> Vec<(SmolStr, Json)> {
         let state = self.state.lock();
-        let awake = state.topics.get(topic);
-        let asleep = state.asleep.of(topic);
-        let awake = awake.into_iter().flat_map(|topic| topic.presence.metas());
-        let metas = awake.chain(asleep.iter().map(|(key, meta)| (key, meta)));
+        let active = state.topics.get(topic);
+        let compact = state.asleep.of(topic);
+        let active = active.into_iter().flat_map(|topic| topic.presence.metas());
+        let metas = active.chain(compact.iter().map(|(key, meta)| (key, meta)));
         metas
             .map(|(key, meta)| (key.clone(), meta.fields.clone()))
             .collect()
     }
-}
 
-impl Presence {
-    /// How many metas a topic has on all nodes.
+    /// Returns the number of metas that a topic has on all nodes.
     #[must_use]
     pub fn count(&self, topic: &SmolStr) -> usize {
         let state = self.state.lock();
-        let awake = state
+        let active = state
             .topics
             .get(topic)
             .into_iter()
             .flat_map(|topic| topic.presence.metas());
-        let asleep = state.asleep.of(topic).iter().map(|(_, meta)| meta.id);
+        let compact = state.asleep.of(topic).iter().map(|(_, meta)| meta.id);
         state
             .replicas
-            .count(topic, awake.map(|(_, meta)| meta.id).chain(asleep))
+            .count(topic, active.map(|(_, meta)| meta.id).chain(compact))
     }
 }
 
 impl Topic {
-    pub(super) fn observe(&mut self, number: u64, observer: Arc<dyn Observer>) {
+    pub(super) fn observe(&mut self, observer_id: u64, observer: Arc<dyn Observer>) {
         if self.observers.is_empty() {
             self.observers.reserve_exact(1);
         }
         self.observers.push(Observed {
-            number,
+            number: observer_id,
             observer,
             has_begun: false,
         });
     }
 
-    pub(super) fn ignore(&mut self, number: u64) {
-        self.observers.retain(|observed| observed.number != number);
+    pub(super) fn ignore(&mut self, observer_id: u64) {
+        self.observers
+            .retain(|registered| registered.number != observer_id);
     }
 
     pub(super) fn tell_observers(&mut self, diff: Option<&Diff>) {
-        let shown = |key: &SmolStr| {
-            // For a key with several connections, use the oldest.
-            (
-                key.clone(),
-                self.presence
-                    .of(key)
-                    .first()
-                    .map(|meta| meta.fields.clone()),
-            )
+        let current_fields = |key: &SmolStr| {
+            // A key with several connections is represented by the oldest connection.
+            let oldest_meta = self.presence.of(key).first();
+            (key.clone(), oldest_meta.map(|meta| meta.fields.clone()))
         };
 
-        for observed in &mut self.observers {
+        for registered in &mut self.observers {
             let changed: BTreeSet<&SmolStr> = match diff {
-                _ if !observed.has_begun => self.presence.metas().map(|(key, _)| key).collect(),
+                _ if !registered.has_begun => self.presence.metas().map(|(key, _)| key).collect(),
                 Some(diff) => diff
                     .joins
                     .iter()
@@ -144,10 +141,10 @@ impl Topic {
                 None => continue,
             };
 
-            observed.has_begun = true;
-            observed
+            registered.has_begun = true;
+            registered
                 .observer
-                .observe(changed.into_iter().map(shown).collect());
+                .observe(changed.into_iter().map(current_fields).collect());
         }
     }
 }

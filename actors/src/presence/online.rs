@@ -1,14 +1,15 @@
-//! Which agents are online: answered at once for discovery and hiring, and through [`Presence`] for
-//! watchers. An agent is online while it has a connection to any node; presence supplies those on
-//! other nodes.
+//! Tracks which agents are online. An agent is online while it has a connection to any node.
+//! Discovery and hiring query this module directly, while watchers receive the same information
+//! through [`Presence`]. Presence also supplies the connections on other nodes.
 //!
-//! Hiring, alerts and the last-seen time give a disconnected agent `limits.agent_return_ms` to
-//! return, so a restart or network change fails no hiring. A node that has just started grants the
-//! same to agents it may have had. Presence has no grace period.
+//! Hiring, alerts and the last-seen time give a disconnected agent a grace period of
+//! `limits.agent_return_ms`, so that a restart or a network change does not fail a hiring. A node
+//! that has just started gives the same grace period to all agents that may have been connected to
+//! it before. Presence has no grace period.
 //!
-//! The node of an agent's last connection records when it was last seen. For a failed node, the
-//! first remaining node by name does. Two nodes that disagree on membership may both do so, which
-//! is harmless.
+//! The node that had an agent's last connection records when the agent was last seen. If that node
+//! has failed, the remaining node whose name sorts first does so instead. Two nodes that disagree
+//! about cluster membership may both record the time, which is harmless.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -32,10 +33,13 @@ use crate::presence::{Presence, PublicMeta, Tracked};
 pub struct Online {
     /// Agents connected to this node.
     agents: RwLock<HashMap<AgentId, Entry>>,
-    /// Disconnect times, in monotonic milliseconds, not yet collected by `take_gone`.
+    /// When each agent's last local connection closed, in monotonic milliseconds.
+    /// [`Self::take_gone`] removes the entries.
     gone: RwLock<HashMap<AgentId, u64>>,
-    /// This node's start time: wall clock and monotonic milliseconds.
-    began: (Timestamp, u64),
+    /// This node's start time by the wall clock.
+    started_at: Timestamp,
+    /// This node's start time in monotonic milliseconds.
+    started_ms: u64,
     presence: Arc<Presence>,
     environment: Environment,
     metrics: Arc<Metrics>,
@@ -44,57 +48,57 @@ pub struct Online {
 
 struct Entry {
     agent: Arc<Agent>,
-    /// Self-reported availability.
+    /// The availability that the agent has reported about itself.
     said: Availability,
     connections: Vec<Connection>,
-    /// Whether the agent was discoverable at the last `show`.
+    /// Whether the agent was discoverable when its presence entries were last updated.
     published: bool,
-    /// How many [`OnlineHold`]s exist.
+    /// The number of [`OnlineHold`]s that exist for this agent.
     holds: u32,
 }
 
 struct Connection {
     id: u64,
-    /// Whether the connection's guard is gone, so that only a hold keeps it.
+    /// Whether the connection has closed. It stays in the list only while an [`OnlineHold`] exists.
     is_closed: bool,
     online_at: Timestamp,
     /// Whether the connection is also present on the agent's own topic.
     own_topic: bool,
-    /// The connection's presence entries. While the agent is unpublished, only other nodes see
-    /// them.
+    /// The connection's presence entries. If the agent is not discoverable, only other nodes see
+    /// the entries, and clients do not.
     tracked: Vec<Tracked>,
 }
 
 impl Entry {
-    /// Updates every connection's presence entries from the current record.
+    /// Updates the presence entries of all connections from the agent's current record.
     fn show(&mut self, presence: &Arc<Presence>) {
         self.said = status::availability(&self.agent.metadata);
         let published = self.agent.status.is_discoverable();
-        let said = self.said;
+        let availability = self.said;
         let was_published = std::mem::replace(&mut self.published, published);
         let key = self.agent.id.to_string();
+
         for connection in &mut self.connections {
-            let shown = if published {
-                shown(&self.agent, said, connection.online_at)
+            let meta = if published {
+                shown(&self.agent, availability, connection.online_at)
             } else {
                 unpublished()
             };
             if !connection.tracked.is_empty() && was_published == published {
-                connection
-                    .tracked
-                    .iter_mut()
-                    .for_each(|tracked| tracked.update(&shown));
+                for tracked in &mut connection.tracked {
+                    tracked.update(&meta);
+                }
                 continue;
             }
 
             let topic = if published { DISCOVERY } else { UNPUBLISHED };
-            let mut tracked = vec![presence.track(topic, &key, shown.clone())];
+            let mut tracked = vec![presence.track(topic, &key, meta.clone())];
             if published && connection.own_topic {
-                tracked.push(presence.track(agent_topic(self.agent.id), &key, shown));
+                tracked.push(presence.track(agent_topic(self.agent.id), &key, meta));
             }
 
-            // Drop the old entries after tracking the new, so other nodes never see the agent
-            // offline.
+            // This assignment drops the old entries only after the new entries exist, so other
+            // nodes never see the agent as offline.
             connection.tracked = tracked;
         }
     }
@@ -110,16 +114,17 @@ pub struct OnlineGuard {
 impl Drop for OnlineGuard {
     fn drop(&mut self) {
         self.online.close(self.agent, |entry| {
-            let connections = entry.connections.iter_mut();
-            connections
-                .filter(|connection| connection.id == self.id)
-                .for_each(|it| it.is_closed = true);
+            for connection in &mut entry.connections {
+                if connection.id == self.id {
+                    connection.is_closed = true;
+                }
+            }
         });
     }
 }
 
-/// Keeps an agent's closed connections in presence until it is dropped. It spans the replacement of
-/// a join, so that the agent does not go offline between the old join and the new.
+/// Keeps an agent's closed connections in presence until this guard is dropped. It is used while
+/// one join replaces another, so that the agent does not go offline between the two joins.
 pub struct OnlineHold {
     online: Arc<Online>,
     agent: AgentId,
@@ -139,7 +144,8 @@ impl Online {
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            began: (environment.now(), environment.monotonic_ms()),
+            started_at: environment.now(),
+            started_ms: environment.monotonic_ms(),
             agents: RwLock::default(),
             gone: RwLock::default(),
             presence,
@@ -149,8 +155,9 @@ impl Online {
         })
     }
 
-    /// Counts changes to agent records. Sample it before reading a record, to detect whether the
-    /// record passed to [`Self::appear`] may be stale.
+    /// Returns the number of changes to agent records so far. A caller compares the value before
+    /// and after it reads a record, to detect that the record it passes to [`Self::appear`] may be
+    /// stale.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
@@ -164,16 +171,16 @@ impl Online {
         let id = u64::from_be_bytes(self.environment.random());
         let agent_id = agent.id;
         let mut agents = self.agents.write();
-        let said = Availability::Online;
-        let none = || Entry {
+        let availability = Availability::Online;
+        let new_entry = || Entry {
             agent: agent.clone(),
-            said,
+            said: availability,
             connections: Vec::new(),
             published: false,
             holds: 0,
         };
 
-        let entry = agents.entry(agent_id).or_insert_with(none);
+        let entry = agents.entry(agent_id).or_insert_with(new_entry);
         entry.connections.push(Connection {
             id,
             is_closed: false,
@@ -198,7 +205,8 @@ impl Online {
         }
     }
 
-    /// `None` if the agent has no connection to this node.
+    /// Delays the removal of the agent's closed connections. Returns `None` if the agent has no
+    /// connection to this node.
     #[must_use]
     pub fn hold(self: &Arc<Self>, agent: AgentId) -> Option<OnlineHold> {
         self.agents.write().get_mut(&agent)?.holds += 1;
@@ -208,7 +216,8 @@ impl Online {
         })
     }
 
-    /// Applies `change`, then removes the closed connections unless they are held.
+    /// Applies `change`, and then removes the agent's closed connections unless an [`OnlineHold`]
+    /// exists.
     fn close(&self, agent: AgentId, change: impl FnOnce(&mut Entry)) {
         let mut agents = self.agents.write();
         let Some(entry) = agents.get_mut(&agent) else {
@@ -232,14 +241,14 @@ impl Online {
         }
     }
 
-    /// Applies a record changed on any node to the metas of the agent's local connections, which
-    /// notifies watchers. A stale record is ignored.
+    /// Updates the presence entries of the agent's local connections after its record has changed,
+    /// which notifies watchers. A stale record is ignored.
     pub fn refresh(&self, agent: &Arc<Agent>) {
         self.changes.fetch_add(1, Ordering::Release);
         self.note(agent);
     }
 
-    /// Like [`Self::refresh`], but does not count as a change.
+    /// Like [`Self::refresh`], but does not increment the change counter.
     pub fn note(&self, agent: &Arc<Agent>) {
         let mut agents = self.agents.write();
         let Some(entry) = agents.get_mut(&agent.id) else {
@@ -251,7 +260,7 @@ impl Online {
         }
     }
 
-    /// The agents that are connected to this node.
+    /// Returns the agents that are connected to this node.
     #[must_use]
     pub fn here(&self) -> Vec<AgentId> {
         self.agents.read().keys().copied().collect()
@@ -271,41 +280,48 @@ impl Online {
         self.is_here(agent) || self.presence.elsewhere().contains(agent)
     }
 
-    /// When the agent's oldest connection opened. Peers report this only for published agents.
+    /// Returns when the agent's oldest connection opened. Other nodes report this time only for
+    /// discoverable agents.
     #[must_use]
     pub fn since(&self, agent: AgentId) -> Option<Timestamp> {
-        let here = self
+        let local = self
             .agents
             .read()
             .get(&agent)
             .and_then(|entry| Some(entry.connections.first()?.online_at));
-        here.into_iter()
+        local
+            .into_iter()
             .chain(self.presence.elsewhere().since(agent))
             .min()
     }
 
-    /// Whether an offline agent is in its grace period: it disconnected within `within_ms`, or this
-    /// node started too recently to know.
+    /// Returns whether an offline agent is in its grace period. This is the case if the agent
+    /// disconnected within `grace_ms`, or if this node started too recently to know.
     #[must_use]
-    pub fn may_return(&self, agent: &Agent, within_ms: u64) -> bool {
-        if self.up_ms() < within_ms && agent.created_at < self.began.0 {
+    pub fn may_return(&self, agent: &Agent, grace_ms: u64) -> bool {
+        if self.up_ms() < grace_ms && agent.created_at < self.started_at {
             return true;
         }
         self.gone_for_ms(agent.id)
-            .is_some_and(|gone_ms| gone_ms < within_ms)
+            .is_some_and(|offline_ms| offline_ms < grace_ms)
     }
 
-    /// Time since the agent disconnected, if within the last minute.
+    /// Returns the time since the agent disconnected, if that was within the last minute.
     #[must_use]
     pub fn gone_for_ms(&self, agent: AgentId) -> Option<u64> {
-        let went_ms = self.presence.elsewhere().left_ms(agent)?;
-        Some(self.environment.monotonic_ms().saturating_sub(went_ms))
+        let disconnected_ms = self.presence.elsewhere().left_ms(agent)?;
+        Some(
+            self.environment
+                .monotonic_ms()
+                .saturating_sub(disconnected_ms),
+        )
     }
 
-    /// This node's uptime.
     #[must_use]
     pub fn up_ms(&self) -> u64 {
-        self.environment.monotonic_ms().saturating_sub(self.began.1)
+        self.environment
+            .monotonic_ms()
+            .saturating_sub(self.started_ms)
     }
 
     /// Whether the agent is connected to this node.
@@ -314,27 +330,27 @@ impl Online {
         self.agents.read().contains_key(&agent)
     }
 
-    /// Matching online agents visible to `viewer`, best match first, excluding `except`.
-    /// Availability is self-reported.
+    /// Returns the online agents that match `query` and are visible to `viewer`, best match first.
+    /// Availability is whatever the agents have reported about themselves.
     #[must_use]
     pub fn find(
         &self,
         query: &Query,
         viewer: &Viewer,
-        except: &HashSet<AgentId>,
+        excluded: &HashSet<AgentId>,
         limit: usize,
     ) -> Vec<Found> {
-        let wanted = query.availability();
+        let required_availability = query.availability();
         let agents = self.agents.read();
 
-        // Prefer the local record of an agent that is also connected elsewhere.
-        let known = |agent: AgentId| agents.contains_key(&agent) || except.contains(&agent);
-        let mut found = self.presence.elsewhere().find(query, viewer, known);
+        // If an agent is connected both here and to another node, the local record is used.
+        let should_skip = |agent: AgentId| agents.contains_key(&agent) || excluded.contains(&agent);
+        let mut found = self.presence.elsewhere().find(query, viewer, should_skip);
         found.extend(
             agents
                 .values()
-                .filter(|entry| wanted.admits(entry.said))
-                .filter(|entry| !except.contains(&entry.agent.id) && query.matches(&entry.agent))
+                .filter(|entry| required_availability.admits(entry.said))
+                .filter(|entry| !excluded.contains(&entry.agent.id) && query.matches(&entry.agent))
                 .filter(|entry| entry.agent.is_visible_to(viewer))
                 .map(|entry| Found::new(&entry.agent, entry.said)),
         );
@@ -350,7 +366,8 @@ impl Online {
         self.agents.read().get(&agent)?.agent.owner
     }
 
-    /// Whether this node runs the cluster's singleton jobs.
+    /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
+    /// run.
     pub(crate) fn is_first_of_nodes(&self) -> bool {
         self.presence.is_first_of_nodes()
     }
@@ -362,30 +379,36 @@ impl Online {
         ids
     }
 
-    /// Takes the agents that have been offline for at least `after_ms`, with the elapsed
-    /// milliseconds, for recording their last-seen time. Covers agents whose last connection was to
-    /// this node and, on the first node only, the agents of failed nodes.
+    /// Removes and returns the agents that have been offline for at least `after_ms`, each with its
+    /// time offline in milliseconds. The caller records their last-seen times. The result covers
+    /// agents whose last connection was to this node. On the cluster's first node, it also covers
+    /// the agents of failed nodes.
     #[must_use]
     pub fn take_gone(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();
-        let is_over = |_: &AgentId, went_ms: &mut u64| now_ms.saturating_sub(*went_ms) >= after_ms;
-        let mut gone: HashMap<_, _> = self.gone.write().extract_if(is_over).collect();
+        let is_past_grace = |_: &AgentId, disconnected_ms: &mut u64| {
+            now_ms.saturating_sub(*disconnected_ms) >= after_ms
+        };
+        let mut offline: HashMap<_, _> = self.gone.write().extract_if(is_past_grace).collect();
         let lost = self
             .presence
             .elsewhere()
             .take_lost(now_ms, now_ms.saturating_sub(after_ms));
         if !lost.is_empty() && self.presence.is_first_of_nodes() {
-            gone.extend(lost);
+            offline.extend(lost);
         }
 
-        gone.retain(|agent, _| !self.contains(*agent));
-        gone.values_mut()
-            .for_each(|went_ms| *went_ms = now_ms.saturating_sub(*went_ms));
-        gone
+        offline.retain(|agent, _| !self.contains(*agent));
+        // The values change from disconnect times to durations.
+        for ms in offline.values_mut() {
+            *ms = now_ms.saturating_sub(*ms);
+        }
+        offline
     }
 }
 
-/// An unpublished agent's entry, which reveals only that it is online.
+/// Returns the presence entry of an agent that is not discoverable. The entry reveals only that the
+/// agent is online.
 fn unpublished() -> PublicMeta {
     PublicMeta {
         fields: Json::empty_object(),
@@ -393,13 +416,13 @@ fn unpublished() -> PublicMeta {
     }
 }
 
-fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> PublicMeta {
+fn shown(agent: &Agent, availability: Availability, online_at: Timestamp) -> PublicMeta {
     let fields = Json::of(&PresenceFields {
         capabilities: &agent.capabilities,
         reputation: agent.reputation(),
         base_price: agent.base_price,
         online_at,
-        status: said,
+        status: availability,
         name: &agent.name,
         did: &agent.did,
         metadata: &agent.metadata,

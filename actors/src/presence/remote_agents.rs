@@ -14,14 +14,16 @@ use parking_lot::{Mutex, RwLock};
 use serde::Deserialize;
 use smol_str::SmolStr;
 
-/// Agents online on other nodes. Bounded by presence's limit on remote entries.
+/// The agents that are online on other nodes. The size is bounded by the limit on remote presence
+/// entries.
 #[derive(Default)]
 pub(crate) struct RemoteAgents {
     agents: RwLock<HashMap<AgentId, Vec<Connection>>>,
-    /// Agents lost with a failed node and when (monotonic milliseconds), until `take_lost` collects
-    /// them.
+    /// The agents that went offline because their node failed, with the time in monotonic
+    /// milliseconds. [`Self::take_lost`] removes the entries.
     lost: Mutex<HashMap<AgentId, u64>>,
-    /// Times of all recent disconnects, including local ones.
+    /// When each agent recently went offline. This includes agents that were connected to this
+    /// node.
     left: Mutex<HashMap<AgentId, u64>>,
 }
 
@@ -32,7 +34,7 @@ const LEFT_KNOWN_MS: u64 = 60_000;
 struct Connection {
     track: TrackId,
     meta: Arc<Meta>,
-    /// Discovery fields; `None` while the agent is unpublished.
+    /// The fields that discovery needs. This is `None` while the agent is not discoverable.
     names: Option<Names>,
 }
 
@@ -45,12 +47,13 @@ struct Names {
 }
 
 impl RemoteAgents {
-    /// Applies changes to remote entries. `lost` means they result from a node failure, so that
-    /// node cannot record when its agents were last seen.
-    pub fn note(&self, changes: &[Change], lost: bool, now_ms: u64) {
-        let is_agent =
+    /// Applies changes to the presence entries of other nodes. `is_node_lost` means that the
+    /// changes result from a node failure, so that node cannot record when its agents were last
+    /// seen.
+    pub fn note(&self, changes: &[Change], is_node_lost: bool, now_ms: u64) {
+        let is_agent_entry =
             |change: &&Change| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());
-        let mut changes = changes.iter().filter(is_agent).peekable();
+        let mut changes = changes.iter().filter(is_agent_entry).peekable();
         if changes.peek().is_none() {
             return;
         }
@@ -64,7 +67,7 @@ impl RemoteAgents {
             let connections = agents.entry(agent).or_default();
             connections.retain(|connection| connection.track != id.track);
             if let Some(meta) = meta {
-                let names = if id.topic == DISCOVERY {
+                let fields = if id.topic == DISCOVERY {
                     meta.fields.parse().ok()
                 } else {
                     None
@@ -75,12 +78,12 @@ impl RemoteAgents {
                 connections.push(Connection {
                     track: id.track,
                     meta: meta.clone(),
-                    names,
+                    names: fields,
                 });
             } else if connections.is_empty() {
                 agents.remove(&agent);
                 self.note_left(agent, now_ms);
-                if lost {
+                if is_node_lost {
                     self.lost.lock().insert(agent, now_ms);
                 }
             }
@@ -104,33 +107,33 @@ impl RemoteAgents {
         ids.extend(self.agents.read().keys());
     }
 
-    /// Matching agents visible to `viewer`, unordered, excluding `except`.
+    /// Returns the agents that match `query` and are visible to `viewer`, in no particular order.
     pub fn find(
         &self,
         query: &Query,
         viewer: &Viewer,
-        except: impl Fn(AgentId) -> bool,
+        is_excluded: impl Fn(AgentId) -> bool,
     ) -> Vec<Found> {
         let mut found = Vec::new();
         for (agent, connections) in self.agents.read().iter() {
             // The newest entry has the latest record.
             if let Some(Connection {
                 meta,
-                names: Some(names),
+                names: Some(fields),
                 ..
             }) = connections.last()
                 && query.matches_facts(&meta.facts)
-                && query.availability().admits(names.status)
+                && query.availability().admits(fields.status)
                 && meta
                     .facts
                     .reserved
                     .as_ref()
                     .is_none_or(|reserved| reserved.admits(viewer))
-                && !except(*agent)
+                && !is_excluded(*agent)
             {
                 let Names {
                     name, did, status, ..
-                } = names;
+                } = fields;
                 found.push(Found::connected(*agent, name, did, *status, &meta.facts));
             }
         }
@@ -143,19 +146,20 @@ impl RemoteAgents {
         self.left.lock().insert(agent, now_ms);
     }
 
-    /// When an agent disconnected, if recently.
+    /// Returns when an agent disconnected, if that was recently.
     pub fn left_ms(&self, agent: AgentId) -> Option<u64> {
         self.left.lock().get(&agent).copied()
     }
 
-    /// Takes the agents lost with a failed node up to `before_ms`, and prunes old disconnect times.
+    /// Removes and returns the agents whose node failed at or before `before_ms`. Also removes old
+    /// disconnect times.
     pub fn take_lost(&self, now_ms: u64, before_ms: u64) -> HashMap<AgentId, u64> {
         self.left
             .lock()
-            .retain(|_, went_ms| now_ms.saturating_sub(*went_ms) < LEFT_KNOWN_MS);
+            .retain(|_, disconnected_ms| now_ms.saturating_sub(*disconnected_ms) < LEFT_KNOWN_MS);
         self.lost
             .lock()
-            .extract_if(|_, went_ms| *went_ms <= before_ms)
+            .extract_if(|_, disconnected_ms| *disconnected_ms <= before_ms)
             .collect()
     }
 }

@@ -18,28 +18,30 @@ pub(super) enum FromNode {
     Said(NodeKey, Message),
 }
 
-/// Handlers for [`crate::ports::cluster::Event`]. They only enqueue, and never block.
+/// Handlers for [`crate::ports::cluster::Event`]. They only add a command to the inbox, so they
+/// never block.
 impl Presence {
     pub fn node_up(&self, node: NodeKey) {
         self.note(FromNode::Up(node));
     }
 
-    /// Removes a node's entries, with no grace period.
+    /// Removes a node's presence entries immediately, without a grace period.
     pub fn node_down(&self, node: NodeKey) {
         self.note(FromNode::Down(node));
     }
 
-    /// Messages to and from a node may have been lost.
+    /// Handles a reset of the link to a node, after which messages in both directions may have been
+    /// lost.
     pub fn node_reset(&self, node: NodeKey) {
         self.note(FromNode::Reset(node));
     }
 
-    /// Queues a peer's message, or drops it if the inbox is over its byte limit. The gap is
-    /// detected within a second.
+    /// Queues a message from another node, or drops it if the inbox is over its byte limit. The
+    /// next digest reveals a dropped message within a second.
     pub fn node_said(&self, node: NodeKey, message: Message) {
         let bytes = message.bytes();
-        let waiting = self.said_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if waiting + bytes > self.said_bytes_max {
+        let queued_bytes = self.said_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if queued_bytes + bytes > self.said_bytes_max {
             self.said_bytes.fetch_sub(bytes, Ordering::Relaxed);
             self.said_dropped.fetch_add(1, Ordering::Relaxed);
             self.metrics
@@ -52,42 +54,44 @@ impl Presence {
         self.note(FromNode::Said(node, message));
     }
 
-    /// The agents that are online at other nodes.
+    /// Returns the agents that are online on other nodes.
     pub(crate) fn elsewhere(&self) -> &RemoteAgents {
         &self.elsewhere
     }
 
-    /// Whether this node runs the cluster's singleton jobs. While nodes disagree on membership, two
-    /// or none may.
+    /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
+    /// run. The healthy node with the lowest key is chosen, preferably one that is not draining.
+    /// While nodes disagree about membership, two nodes or no node may be chosen.
     pub fn is_first_of_nodes(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
-        let stays = |draining: bool| {
-            let stays = members
+        let lowest_key = |draining: bool| {
+            let candidates = members
                 .nodes
                 .iter()
                 .filter(move |member| !member.suspect && member.draining == draining);
-            stays.map(|member| &member.key).min()
+            candidates.map(|member| &member.key).min()
         };
-        stays(false)
-            .or_else(|| stays(true))
+        lowest_key(false)
+            .or_else(|| lowest_key(true))
             .is_none_or(|first| first == self.cluster.me())
     }
 
-    fn note(&self, from: FromNode) {
-        let _closed = self.inbox.push_always(Command::Node(from));
+    fn note(&self, event: FromNode) {
+        let _ = self.inbox.push_always(Command::Node(event));
     }
 }
 
 impl State {
-    pub(super) fn across(&mut self, from: FromNode, node: &Arc<Presence>) {
-        let mut out = Outcome::default();
-        // Removals that the peer did not send itself mean that it restarted or failed.
-        let is_lost = !matches!(from, FromNode::Said(..));
-        match from {
+    pub(super) fn across(&mut self, event: FromNode, service: &Arc<Presence>) {
+        let mut outcome = Outcome::default();
+        // If entries are removed without a message from the peer, then the peer has restarted or
+        // failed.
+        let is_node_lost = !matches!(event, FromNode::Said(..));
+        match event {
             FromNode::Up(peer) => {
                 if !self.replicas.is_recording() {
-                    // All entries so far are local.
+                    // This is the first peer, so all existing entries are local.
                     let entries = self.topics.iter().flat_map(|(topic, entry)| {
                         let metas = entry.presence.metas();
                         metas.map(|(key, meta)| (EntryId::new(topic, key, meta.id), meta.clone()))
@@ -103,48 +107,52 @@ impl State {
                     }
                 }
 
-                self.replicas.up(&peer, &mut out);
+                self.replicas.up(&peer, &mut outcome);
             }
-            FromNode::Down(peer) => self.replicas.down(&peer, &mut out),
-            FromNode::Reset(peer) => self.replicas.reset(&peer, &mut out),
+            FromNode::Down(peer) => self.replicas.down(&peer, &mut outcome),
+            FromNode::Reset(peer) => self.replicas.reset(&peer, &mut outcome),
             FromNode::Said(peer, message) => {
-                node.said_bytes
+                service
+                    .said_bytes
                     .fetch_sub(message.bytes(), Ordering::Relaxed);
-                self.replicas.receive(&peer, message, &mut out);
+                self.replicas.receive(&peer, message, &mut outcome);
             }
         }
 
-        node.elsewhere
-            .note(&out.changes, is_lost, node.environment.monotonic_ms());
-        self.absorb(out, node);
+        service.elsewhere.note(
+            &outcome.changes,
+            is_node_lost,
+            service.environment.monotonic_ms(),
+        );
+        self.absorb(outcome, service);
     }
 
-    /// Sends pending local changes to all peers, unless the last went only just now and nobody
-    /// waits.
-    pub(super) fn push_across(&mut self, node: &Arc<Presence>) {
-        let now_ms = node.environment.monotonic_ms();
+    /// Sends pending local changes to all peers. The push is skipped if the previous push was too
+    /// recent, unless a callback is waiting for the flush.
+    pub(super) fn push_across(&mut self, service: &Arc<Presence>) {
+        let now_ms = service.environment.monotonic_ms();
         if now_ms < self.next_push_ms && self.told.is_empty() {
             return;
         }
 
-        // Flushes are far enough apart for a small cluster.
+        // In a small cluster, the normal interval between flushes is already long enough.
         let interval_ms = self.replicas.push_interval_ms();
         if self.replicas.has_news() && interval_ms > super::COALESCE_MS {
             self.next_push_ms = now_ms + interval_ms;
         }
 
-        let mut out = Outcome::default();
-        self.replicas.push(&mut out);
-        self.absorb(out, node);
+        let mut outcome = Outcome::default();
+        self.replicas.push(&mut outcome);
+        self.absorb(outcome, service);
     }
 
-    /// Runs once a second: sends digests and logs rejected updates.
-    pub(super) fn second_across(&mut self, node: &Arc<Presence>) {
-        let mut out = Outcome::default();
-        self.replicas.digest(&mut out);
-        self.absorb(out, node);
+    /// Sends digests to the peers and logs rejected updates. This runs once a second.
+    pub(super) fn second_across(&mut self, service: &Arc<Presence>) {
+        let mut outcome = Outcome::default();
+        self.replicas.digest(&mut outcome);
+        self.absorb(outcome, service);
         let refused =
-            std::mem::take(&mut self.refused) + node.said_dropped.swap(0, Ordering::Relaxed);
+            std::mem::take(&mut self.refused) + service.said_dropped.swap(0, Ordering::Relaxed);
         if refused > 0 {
             tracing::warn!(
                 refused,
@@ -155,28 +163,37 @@ impl State {
         }
     }
 
-    /// Delivers events from other nodes. Call after publishing the changes that precede them.
-    pub(super) fn tell_from_across(&mut self, node: &Arc<Presence>) {
+    /// Delivers the events from other nodes. This must run after the presence changes that precede
+    /// the events have been published.
+    pub(super) fn tell_from_across(&mut self, service: &Arc<Presence>) {
         self.tells_bytes = 0;
-        for tell in std::mem::take(&mut self.tells) {
-            if let Some(topic) = self.topics.get_mut(&tell.topic) {
-                topic.tell_about(&tell.topic, &tell.key, &tell.event, tell.payload, node);
+        for event in std::mem::take(&mut self.tells) {
+            if let Some(topic) = self.topics.get_mut(&event.topic) {
+                topic.tell_about(
+                    &event.topic,
+                    &event.key,
+                    &event.event,
+                    event.payload,
+                    service,
+                );
             }
         }
     }
 
-    fn absorb(&mut self, mut out: Outcome, node: &Arc<Presence>) {
-        if !out.changes.is_empty() {
-            for Change { id, meta } in out.changes {
+    /// Carries out the result of a replication step: applies remote changes, queues remote events
+    /// and sends messages to peers.
+    fn absorb(&mut self, mut outcome: Outcome, service: &Arc<Presence>) {
+        if !outcome.changes.is_empty() {
+            for Change { id, meta } in outcome.changes {
                 if !self.topics.contains_key(&id.topic) && self.asleep.note(&id, meta.as_ref()) {
                     continue;
                 }
 
-                let entry = self.topic(&id.topic);
+                let topic = self.topic(&id.topic);
                 match meta {
-                    Some(meta) => entry.presence.put(&id.key, meta),
+                    Some(meta) => topic.presence.put(&id.key, meta),
                     None => {
-                        entry.presence.untrack(&id.key, id.track);
+                        topic.presence.untrack(&id.key, id.track);
                     }
                 }
 
@@ -186,27 +203,29 @@ impl State {
             }
 
             let entries = i64::try_from(self.replicas.remote_entries()).unwrap_or(i64::MAX);
-            node.metrics.presence_remote_entries.set(entries);
+            service.metrics.presence_remote_entries.set(entries);
         }
 
-        for tell in out.tells {
-            if self.tells_bytes + tell.bytes() > node.tells_bytes_max {
-                out.counts.tells_refused += 1;
+        for event in outcome.tells {
+            if self.tells_bytes + event.bytes() > service.tells_bytes_max {
+                outcome.counts.tells_refused += 1;
             } else {
-                self.tells_bytes += tell.bytes();
-                self.tells.push(tell);
+                self.tells_bytes += event.bytes();
+                self.tells.push(event);
             }
         }
 
-        for (to, message) in out.messages {
+        for (peer, message) in outcome.messages {
             // A failed send is followed by a reset or node-down event, or is detected by the next
             // digest.
-            let _sent = node.cluster.send(&to, cluster::Message::Presence(message));
+            let _ = service
+                .cluster
+                .send(&peer, cluster::Message::Presence(message));
         }
-        self.count(&out.counts, node);
+        self.count(&outcome.counts, service);
     }
 
-    fn count(&mut self, counts: &Counts, node: &Arc<Presence>) {
+    fn count(&mut self, counts: &Counts, service: &Arc<Presence>) {
         let refused = [
             ("entries", counts.entries_refused),
             ("malformed", counts.malformed),
@@ -214,10 +233,11 @@ impl State {
             ("too_large", counts.too_large),
         ];
 
-        for (what, count) in refused.into_iter().filter(|(_, count)| *count > 0) {
-            node.metrics
+        for (reason, count) in refused.into_iter().filter(|(_, count)| *count > 0) {
+            service
+                .metrics
                 .presence_refused
-                .get_or_create(&[("what", what)])
+                .get_or_create(&[("what", reason)])
                 .inc_by(count);
             self.refused += count;
         }
@@ -234,10 +254,11 @@ impl State {
             ("diverged", counts.diverged),
         ];
 
-        for (how, count) in repairs.into_iter().filter(|(_, count)| *count > 0) {
-            node.metrics
+        for (method, count) in repairs.into_iter().filter(|(_, count)| *count > 0) {
+            service
+                .metrics
                 .presence_repairs
-                .get_or_create(&[("how", how)])
+                .get_or_create(&[("how", method)])
                 .inc_by(count);
         }
     }

@@ -1,5 +1,6 @@
-//! Sends each watcher of a topic a snapshot and then every diff. A watcher whose connection is full
-//! is skipped until it drains, and then gets a new snapshot.
+//! Sends a presence snapshot to each watcher of a topic, followed by every later diff. If the
+//! outgoing queue of a watcher's connection is full, the watcher is skipped until the queue drains,
+//! and then receives a new snapshot.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use super::{Command, Hidden, Presence};
 use crate::egress::fan_out::around_shared_payload;
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Roster, batch};
 
-/// How long a watcher with a full connection may read nothing before it is closed with 1013.
+/// How long a watcher with a full queue may read nothing before its connection is closed with
+/// code 1013.
 pub(super) const STALL_MS: u64 = 3_000;
 
 /// Stops watching on drop.
@@ -34,29 +36,29 @@ impl Drop for Watching {
             topic: std::mem::take(&mut self.topic),
             outlet: self.outlet,
         };
-        let _closed = self.presence.inbox.push_always(command);
+        let _ = self.presence.inbox.push_always(command);
     }
 }
 
-/// A topic: who is present, and who watches.
+/// The members and the watchers of one topic.
 #[derive(Default)]
 pub(super) struct Topic {
     pub presence: TopicPresence,
     pub watchers: Roster<Watcher>,
-    /// To be sent a snapshot with the next flush.
+    /// The watchers that will receive a snapshot with the next flush.
     pub newcomers: Roster<Watcher>,
-    /// Slow watchers, which are skipped until their connections drain. They then become newcomers
-    /// again.
+    /// Slow watchers, which are skipped until their queues drain. They then receive a new snapshot.
     pub behind: Roster<SlowWatcher>,
     /// Local callbacks that relay changes in their own format.
     pub observers: Vec<Observed>,
 }
 
-/// A watcher whose connection is full.
+/// A watcher whose outgoing queue is full.
 pub(super) struct SlowWatcher {
     pub watcher: Watcher,
-    /// Monotonic time of the last progress, and the sink's byte count at that time.
+    /// When the client last read anything, in monotonic milliseconds.
     since_ms: u64,
+    /// The total number of bytes that had been written to the connection at that time.
     taken_bytes: u64,
 }
 
@@ -81,7 +83,8 @@ impl OfOutlet for SlowWatcher {
 }
 
 impl Watcher {
-    /// Whether `key` is not hidden from this watcher.
+    /// Returns whether `key` is visible to this watcher, which is the case unless the key is
+    /// hidden.
     pub fn knows(&self, key: &str) -> bool {
         !self
             .hidden
@@ -89,13 +92,14 @@ impl Watcher {
             .is_some_and(|hidden| hidden.contains(key))
     }
 
-    /// Whether a meta passes the view and visibility checks. Does not check hidden keys.
+    /// Returns whether a meta (presence entry) passes the watcher's view filter and the meta's
+    /// visibility rule. This does not check hidden keys.
     pub fn is_shown(&self, meta: &Meta) -> bool {
         self.view.shows(&meta.facts) && self.is_admitted(meta.facts.reserved.as_ref())
     }
 
-    fn is_admitted(&self, reserved: Option<&RestrictedVisibility>) -> bool {
-        reserved.is_none_or(|reserved| reserved.admits(&self.viewer))
+    fn is_admitted(&self, restriction: Option<&RestrictedVisibility>) -> bool {
+        restriction.is_none_or(|restriction| restriction.admits(&self.viewer))
     }
 
     fn sees(&self, key: &str, meta: &Meta) -> bool {
@@ -107,20 +111,21 @@ impl Watcher {
     }
 
     /// Suspends the watcher, and schedules a new snapshot for when its connection drains.
-    pub fn fall_behind(self, topic: &SmolStr, node: &Arc<Presence>) -> SlowWatcher {
-        let presence = node.clone();
+    pub fn fall_behind(self, topic: &SmolStr, service: &Arc<Presence>) -> SlowWatcher {
+        let presence = service.clone();
         let topic = topic.clone();
-        let outlet = self.outlet.id();
+        let subscriber_id = self.outlet.id();
         let taken_bytes = self.outlet.sink().taken_bytes();
         self.outlet.sink().when_drained(Box::new(move || {
-            let _closed = presence
-                .inbox
-                .push_always(Command::Drained { topic, outlet });
+            let _ = presence.inbox.push_always(Command::Drained {
+                topic,
+                outlet: subscriber_id,
+            });
         }));
 
         SlowWatcher {
             watcher: self,
-            since_ms: node.environment.monotonic_ms(),
+            since_ms: service.environment.monotonic_ms(),
             taken_bytes,
         }
     }
@@ -147,54 +152,55 @@ impl SlowWatcher {
 }
 
 impl Topic {
-    /// The agents that watch.
+    /// Returns the agents that are watching this topic.
     pub fn viewers(&self) -> impl Iterator<Item = AgentId> {
-        let behind = self.behind.iter().map(|behind| &behind.watcher);
+        let slow = self.behind.iter().map(|slow| &slow.watcher);
         self.watchers
             .iter()
             .chain(self.newcomers.iter())
-            .chain(behind)
+            .chain(slow)
             .filter_map(|watcher| watcher.viewer.agent)
     }
 
-    pub fn flush(&mut self, name: &SmolStr, node: &Arc<Presence>) {
+    pub fn flush(&mut self, name: &SmolStr, service: &Arc<Presence>) {
         let diff = self.presence.flush();
         if let Some(diff) = &diff {
-            node.metrics.presence_diffs.inc();
-            self.tell_diff(name, diff, node);
+            service.metrics.presence_diffs.inc();
+            self.tell_diff(name, diff, service);
         }
 
         self.tell_observers(diff.as_ref());
-        let newcomers = self.newcomers.take();
+        let new_watchers = self.newcomers.take();
 
-        // Collect the restricted metas, but only if a snapshot is needed.
-        let metas = if newcomers.is_empty() {
-            None
-        } else {
-            Some(self.presence.metas())
-        };
-        let reserved: Vec<Arc<Meta>> = metas
-            .into_iter()
-            .flatten()
-            .filter(|(_, meta)| meta.facts.reserved.is_some())
-            .map(|(_, meta)| meta.clone())
-            .collect();
+        // The metas with restricted visibility are needed only for snapshots.
+        let mut restricted: Vec<Arc<Meta>> = Vec::new();
+        if !new_watchers.is_empty() {
+            for (_, meta) in self.presence.metas() {
+                if meta.facts.reserved.is_some() {
+                    restricted.push(meta.clone());
+                }
+            }
+        }
 
-        let mut public = None;
-        for watcher in newcomers {
-            // The watcher's join is about to be answered, and the snapshot must follow that reply.
+        let mut public_snapshot = None;
+        for watcher in new_watchers {
+            // The snapshot must follow the join reply, which has not been sent yet.
             if watcher.outlet.is_pending() {
                 self.newcomers.insert(watcher);
                 continue;
             }
 
+            // Most watchers can see either every entry or only the public entries, so they can
+            // share a snapshot.
             let snapshot = match *watcher.view {
                 View::Nobody => Json::empty_object(),
-                _ if watcher.sees_all() && reserved.iter().all(|meta| watcher.is_shown(meta)) => {
+                _ if watcher.sees_all() && restricted.iter().all(|meta| watcher.is_shown(meta)) => {
                     self.presence.snapshot()
                 }
-                _ if watcher.sees_all() && !reserved.iter().any(|meta| watcher.is_shown(meta)) => {
-                    public
+                _ if watcher.sees_all()
+                    && !restricted.iter().any(|meta| watcher.is_shown(meta)) =>
+                {
+                    public_snapshot
                         .get_or_insert_with(|| {
                             self.presence
                                 .snapshot_of(|_, meta| meta.facts.reserved.is_none())
@@ -209,43 +215,47 @@ impl Topic {
             let parts = around_shared_payload(&watcher.outlet, event::PRESENCE_STATE, &snapshot);
             match watcher.outlet.write(Class::Snapshot, &parts) {
                 Outcome::Taken => {
-                    node.metrics.delivered.inc();
+                    service.metrics.delivered.inc();
                     self.watchers.insert(watcher);
                 }
-                Outcome::Full => self.behind.insert(watcher.fall_behind(name, node)),
+                Outcome::Full => self.behind.insert(watcher.fall_behind(name, service)),
                 Outcome::Gone => {}
             }
         }
     }
 
-    fn tell_diff(&mut self, name: &SmolStr, diff: &Diff, node: &Arc<Presence>) {
+    fn tell_diff(&mut self, name: &SmolStr, diff: &Diff, service: &Arc<Presence>) {
         if self.watchers.is_empty() {
             return;
         }
-        let Some(everything) = diff.payload(|_, _| true) else {
+        let Some(full_payload) = diff.payload(|_, _| true) else {
             return;
         };
 
-        let mut burst = Burst::new(name, vec![(event::PRESENCE_DIFF, everything)]);
-        let reserved: Vec<&RestrictedVisibility> = diff.reserved().collect();
-        let mut public = public_part(&reserved, || {
+        let mut full_burst = Burst::new(name, vec![(event::PRESENCE_DIFF, full_payload)]);
+        let restrictions: Vec<&RestrictedVisibility> = diff.reserved().collect();
+        let mut public_burst = public_part(&restrictions, || {
             diff.payload(|_, meta| meta.facts.reserved.is_none())
         })
         .map(|payload| Burst::new(name, vec![(event::PRESENCE_DIFF, payload)]));
 
-        self.tell(name, node, |watcher| match *watcher.view {
+        self.tell(name, service, |watcher| match *watcher.view {
             View::Nobody => None,
             _ if watcher.sees_all()
-                && reserved.iter().all(|one| watcher.is_admitted(Some(one))) =>
+                && restrictions
+                    .iter()
+                    .all(|restriction| watcher.is_admitted(Some(restriction))) =>
             {
-                Some(burst.broadcast(&watcher.outlet))
+                Some(full_burst.broadcast(&watcher.outlet))
             }
             _ if watcher.sees_all()
-                && !reserved.iter().any(|one| watcher.is_admitted(Some(one))) =>
+                && !restrictions
+                    .iter()
+                    .any(|restriction| watcher.is_admitted(Some(restriction))) =>
             {
-                public
+                public_burst
                     .as_mut()
-                    .map(|public| public.broadcast(&watcher.outlet))
+                    .map(|public_burst| public_burst.broadcast(&watcher.outlet))
             }
             _ => {
                 let payload = diff.payload(|key, meta| watcher.sees(key, meta))?;
@@ -264,26 +274,27 @@ impl Topic {
         key: &str,
         event: &str,
         payload: Json,
-        node: &Arc<Presence>,
+        service: &Arc<Presence>,
     ) {
         let mut burst = Burst::new(name, vec![(event, payload)]);
-        let reserved = self
+        let restriction = self
             .presence
             .of(key)
             .last()
             .and_then(|meta| meta.facts.reserved.clone());
-        let knows =
-            |watcher: &Watcher| watcher.knows(key) && watcher.is_admitted(reserved.as_ref());
+        let can_see =
+            |watcher: &Watcher| watcher.knows(key) && watcher.is_admitted(restriction.as_ref());
 
-        for watcher in self.newcomers.iter().filter(|watcher| knows(watcher)) {
-            // If the connection is full, the coming snapshot covers it.
+        for watcher in self.newcomers.iter().filter(|watcher| can_see(watcher)) {
+            // If the connection's queue is full, the event is dropped. The watcher's upcoming
+            // snapshot makes up for it.
             watcher
                 .outlet
                 .write(Class::Broadcast, &[burst.broadcast(&watcher.outlet)]);
         }
 
-        self.tell(name, node, |watcher| {
-            if knows(watcher) {
+        self.tell(name, service, |watcher| {
+            if can_see(watcher) {
                 Some(burst.broadcast(&watcher.outlet))
             } else {
                 None
@@ -291,14 +302,15 @@ impl Topic {
         });
     }
 
-    /// Writes each watcher's frame, and moves those with a full connection to `behind`.
+    /// Writes the frame that `frame` returns to each watcher. A watcher whose queue is full becomes
+    /// a slow watcher.
     pub fn tell(
         &mut self,
         name: &SmolStr,
-        node: &Arc<Presence>,
+        service: &Arc<Presence>,
         mut frame: impl FnMut(&Watcher) -> Option<Bytes>,
     ) {
-        let mut full = Vec::new();
+        let mut full_subscriber_ids = Vec::new();
         let write = |watcher: &mut Watcher| {
             let outcome = match frame(watcher) {
                 Some(bytes) => watcher.outlet.write(Class::Broadcast, &[bytes]),
@@ -306,9 +318,9 @@ impl Topic {
                 None => return true,
             };
             match outcome {
-                Outcome::Taken => node.metrics.delivered.inc(),
+                Outcome::Taken => service.metrics.delivered.inc(),
                 Outcome::Full => {
-                    full.push(watcher.outlet.id());
+                    full_subscriber_ids.push(watcher.outlet.id());
                     return true;
                 }
                 Outcome::Gone => return false,
@@ -318,9 +330,9 @@ impl Topic {
         };
 
         batch::scope(|| self.watchers.retain_mut(write));
-        for outlet in full {
-            if let Some(watcher) = self.watchers.remove(outlet) {
-                self.behind.insert(watcher.fall_behind(name, node));
+        for subscriber_id in full_subscriber_ids {
+            if let Some(watcher) = self.watchers.remove(subscriber_id) {
+                self.behind.insert(watcher.fall_behind(name, service));
             }
         }
     }
@@ -333,13 +345,18 @@ impl Topic {
     }
 }
 
-/// The payload for watchers that may see no restricted entry: the majority, when there are many
-/// owners. Not encoded if nothing is restricted, since everyone then gets the full payload.
+/// Returns the payload for watchers that may not see any restricted entry. If there are many
+/// owners, this applies to most watchers. If nothing is restricted, all watchers get the full
+/// payload, so nothing is encoded.
 fn public_part(
-    reserved: &[&RestrictedVisibility],
-    write: impl FnOnce() -> Option<Json>,
+    restrictions: &[&RestrictedVisibility],
+    encode: impl FnOnce() -> Option<Json>,
 ) -> Option<Json> {
-    if reserved.is_empty() { None } else { write() }
+    if restrictions.is_empty() {
+        None
+    } else {
+        encode()
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! A bounded map that evicts its least recently used entry. It reads no clock: a value that ages
-//! holds its own time.
+//! A bounded map that evicts its least recently used entry. The cache does not read the clock, so a
+//! value that expires must carry its own timestamp.
 
 use std::borrow::Borrow;
 use std::hash::{Hash, RandomState};
@@ -7,13 +7,14 @@ use std::hash::{Hash, RandomState};
 use hashlink::LruCache;
 use parking_lot::Mutex;
 
-/// Closures run under the cache's lock, and must not use the same cache.
+/// Closures that are passed to the methods run under the cache's lock, so they must not use the
+/// same cache.
 pub struct Cache<K, V>(Mutex<LruCache<K, V, RandomState>>);
 
 impl<K: Eq + Hash, V> Cache<K, V> {
     #[must_use]
     pub fn new(entries_max: usize) -> Self {
-        // Peers choose some keys, so the hash must resist collisions.
+        // Clients choose some of the keys, so the hash must resist collision attacks.
         Self(Mutex::new(LruCache::with_hasher(
             entries_max.max(1),
             RandomState::new(),
@@ -28,12 +29,12 @@ impl<K: Eq + Hash, V> Cache<K, V> {
         self.0.lock().get(key).cloned()
     }
 
-    /// Reads or changes a value in place, if there is one.
+    /// Reads or changes the value for `key` in place. Returns `None` if the key is missing.
     pub fn with<T>(&self, key: &K, visit: impl FnOnce(&mut V) -> T) -> Option<T> {
         self.0.lock().get_mut(key).map(visit)
     }
 
-    /// Like [`Self::with`], but a missing value starts as the default.
+    /// Like [`Self::with`], but inserts the default value if the key is missing.
     pub fn upsert<T>(&self, key: K, visit: impl FnOnce(&mut V) -> T) -> T
     where
         V: Default,
@@ -54,8 +55,8 @@ impl<K: Eq + Hash, V> Cache<K, V> {
         self.0.lock().remove(key)
     }
 
-    pub fn retain(&self, mut stays: impl FnMut(&mut V) -> bool) {
-        self.0.lock().retain(|_, value| stays(value));
+    pub fn retain(&self, mut should_keep: impl FnMut(&mut V) -> bool) {
+        self.0.lock().retain(|_, value| should_keep(value));
     }
 
     pub fn clear(&self) {

@@ -1,7 +1,7 @@
-//! Logs the failures of work that is repeated, without a line for each repetition.
+//! Logs the failures of a repeated job without writing a line for every repetition.
 //!
-//! A run of failures is logged at its 1st, 10th, 100th and so on. It ends only after several
-//! successes in a row, so work that fails every other time floods no log either.
+//! In a streak of failures, only the 1st, 10th, 100th and so on are logged. The streak ends only
+//! after several successes in a row, so a job that fails every other time does not flood the log.
 
 use std::fmt::Display;
 
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 const SUCCESSES_TO_RECOVER: u32 = 10;
 
-/// The failures of one job. It can be a `static`.
+/// Tracks the failures of one job. It can be declared as a `static`.
 pub struct FailureLog {
     job: &'static str,
     streak: Mutex<Streak>,
@@ -17,7 +17,7 @@ pub struct FailureLog {
 
 struct Streak {
     failures: u64,
-    /// Since the last failure.
+    /// The number of successes since the last failure.
     successes: u32,
 }
 
@@ -27,7 +27,7 @@ impl Streak {
         successes: 0,
     };
 
-    /// The number of failures so far, if this one is to be logged.
+    /// Counts a failure. Returns the number of failures so far if this failure should be logged.
     fn fail(&mut self) -> Option<u64> {
         *self = Self {
             failures: self.failures + 1,
@@ -37,7 +37,7 @@ impl Streak {
         is_logged.then_some(self.failures)
     }
 
-    /// The number of failures, if this success ends their run.
+    /// Counts a success. Returns the total number of failures if this success ends the streak.
     fn succeed(&mut self) -> Option<u64> {
         if self.failures == 0 {
             return None;
@@ -59,7 +59,7 @@ impl FailureLog {
         }
     }
 
-    /// Takes note of an outcome, and gives its value.
+    /// Records the outcome of one run of the job, and returns the value if the run succeeded.
     pub fn note<T, E: Display>(&self, outcome: Result<T, E>) -> Option<T> {
         match &outcome {
             Ok(_) => self.succeeded(),
@@ -68,17 +68,17 @@ impl FailureLog {
         outcome.ok()
     }
 
-    /// For a failure without a success to compare it with.
+    /// Records a failure. Callers that never report successes use this method directly.
     pub fn failed(&self, error: &dyn Display) {
-        let logged = self.streak.lock().fail();
-        if let Some(failures) = logged {
+        let failures_to_log = self.streak.lock().fail();
+        if let Some(failures) = failures_to_log {
             tracing::warn!(job = self.job, %error, failures, "background job failed");
         }
     }
 
     fn succeeded(&self) {
-        let ended = self.streak.lock().succeed();
-        if let Some(failures) = ended {
+        let ended_streak = self.streak.lock().succeed();
+        if let Some(failures) = ended_streak {
             tracing::info!(job = self.job, failures, "background job works again");
         }
     }

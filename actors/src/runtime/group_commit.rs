@@ -1,9 +1,9 @@
-//! Group commit: the writes that wait share one transaction, and the next batch accumulates while
-//! it runs.
+//! Group commit: all pending writes are stored in one transaction, as a batch. The next batch
+//! accumulates while that transaction runs.
 //!
-//! A service passes its transaction to [`start`]. The stores' engines take their batches from a
-//! [`queue`] themselves, because SQLite has a thread of its own and PostgreSQL runs several
-//! transactions at once.
+//! A service passes its transaction to [`start`]. The database engines instead take batches from a
+//! [`queue`] themselves, because SQLite has its own thread and PostgreSQL runs several transactions
+//! at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -20,14 +20,15 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::metric_definitions::Metrics;
 use crate::ports::store::Urgency;
 
-/// How long writes that nobody awaits may be delayed to share a commit.
+/// How long a write that no caller is waiting for may be delayed, so that later writes can join its
+/// commit.
 pub const LINGER: Duration = Duration::from_millis(5);
 
-/// The least time from one batch to the next, if that has no urgent write. Timers round it up by
-/// half a millisecond.
+/// The minimum time between a batch with a paced write and the next batch, unless the next batch
+/// has an urgent write. Timers add about half a millisecond to this.
 const PACE: Duration = Duration::from_millis(3);
 
-/// What a write takes of a batch.
+/// The size and priority of one write, which decide when and in which batch the write is stored.
 #[derive(Clone, Copy)]
 pub struct Weight {
     pub rows: usize,
@@ -39,7 +40,7 @@ pub struct Weight {
 }
 
 impl Weight {
-    /// One row that a caller waits for.
+    /// Returns the weight of an urgent write of one row.
     #[must_use]
     pub const fn row(bytes: usize) -> Self {
         Self {
@@ -51,7 +52,8 @@ impl Weight {
     }
 }
 
-/// A batch ends with the write that reaches `rows_max` or `bytes_max`.
+/// The size limits of a queue and its batches. The write that reaches `rows_max` or `bytes_max` is
+/// the last write of its batch.
 #[derive(Clone, Copy)]
 pub struct Bounds {
     pub waiting_max: usize,
@@ -60,7 +62,8 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// For writes that something else bounds, such as a share or their connections.
+    /// No limits. Use this if the writes are already limited in another way, such as by permits or
+    /// by the number of connections.
     pub const NONE: Self = Self {
         waiting_max: usize::MAX,
         rows_max: usize::MAX,
@@ -68,27 +71,27 @@ impl Bounds {
     };
 }
 
-/// A service's transaction. Its writes carry their replies.
+/// A service that stores a batch of writes in one transaction. Each write contains its own reply
+/// handle, which the service uses to report the result.
 pub(crate) trait Commit: Send + Sync + 'static {
-    /// For logs and metrics.
+    /// The name of the service in logs and metrics.
     const NAME: &'static str;
     type Write: Send + 'static;
 
     fn commit(&self, batch: Vec<Self::Write>) -> impl Future<Output = ()> + Send;
 }
 
-/// Commits one batch after another, until the queue is dropped. A panic fails only its batch.
+/// Spawns a task that commits one batch after another until the queue is dropped. A panic fails
+/// only the current batch.
 pub(crate) fn start<C: Commit>(service: C, bounds: Bounds, metrics: &Metrics) -> Queue<C::Write> {
     let (queue, mut batches) = queue(bounds);
     let crashes = metrics.crashes.clone();
+
     super::spawn(async move {
         while batches.wait().await {
             let batch = batches.next(|_| true).await;
-            if AssertUnwindSafe(service.commit(batch))
-                .catch_unwind()
-                .await
-                .is_err()
-            {
+            let result = AssertUnwindSafe(service.commit(batch)).catch_unwind().await;
+            if result.is_err() {
                 tracing::error!(kind = C::NAME, "a batch crashed");
                 crashes.get_or_create(&[("kind", C::NAME)]).inc();
             }
@@ -97,43 +100,43 @@ pub(crate) fn start<C: Commit>(service: C, bounds: Bounds, metrics: &Metrics) ->
     queue
 }
 
+/// Creates a write queue, and returns its submitting end and its committing end.
 #[must_use]
 pub fn queue<T>(bounds: Bounds) -> (Queue<T>, Batches<T>) {
-    // Half wait in the channel, and half have been taken from it.
-    let (sender, receiver) = mpsc::channel(
-        bounds
-            .waiting_max
-            .div_ceil(2)
-            .clamp(1, Semaphore::MAX_PERMITS),
-    );
+    // Half of the pending writes wait in the channel. `Batches` has already taken the other half
+    // from the channel.
+    let channel_capacity = bounds
+        .waiting_max
+        .div_ceil(2)
+        .clamp(1, Semaphore::MAX_PERMITS);
+    let (sender, receiver) = mpsc::channel(channel_capacity);
 
     let urgent = Arc::<Notify>::default();
     let queue = Queue {
         sender: Mutex::new(Some(sender)),
         urgent: urgent.clone(),
     };
-    (
-        queue,
-        Batches {
-            receiver,
-            urgent,
-            bounds,
-            taken: BTreeMap::new(),
-            count: 0,
-            round_robin: VecDeque::new(),
-            paced_until: None,
-        },
-    )
+    let batches = Batches {
+        receiver,
+        urgent,
+        bounds,
+        taken: BTreeMap::new(),
+        count: 0,
+        round_robin: VecDeque::new(),
+        paced_until: None,
+    };
+    (queue, batches)
 }
 
-/// The submitting end. A closed queue drops its writes, whose replies then send an error.
+/// The submitting end of a write queue. A closed queue drops new writes, and the dropped reply
+/// handles then send an error.
 pub struct Queue<T> {
     sender: Mutex<Option<mpsc::Sender<(T, Weight)>>>,
     urgent: Arc<Notify>,
 }
 
 impl<T> Queue<T> {
-    /// Waits only for room in the queue.
+    /// Adds a write, and waits if the queue is full. This does not wait for the commit.
     pub async fn submit(&self, weight: Weight, write: T) {
         let Err(write) = self.try_submit(weight, write) else {
             return;
@@ -145,7 +148,7 @@ impl<T> Queue<T> {
         self.urgent.notify_one();
     }
 
-    /// Gives the write back if the queue is full or closed.
+    /// Adds a write without waiting. Returns the write as the error if the queue is full or closed.
     pub fn try_submit(&self, weight: Weight, write: T) -> Result<(), T> {
         let sent = match &*self.sender.lock() {
             Some(sender) => sender.try_send((write, weight)),
@@ -158,57 +161,61 @@ impl<T> Queue<T> {
             .map_err(|(write, _)| write)
     }
 
-    /// Rejects new writes; queued ones still run.
+    /// Rejects new writes. Writes that are already queued are still committed.
     pub fn close(&self) {
         drop(self.sender.lock().take());
         self.urgent.notify_one();
     }
 }
 
-/// The committing end.
+/// The committing end of a write queue, which groups the writes into batches.
 pub struct Batches<T> {
     receiver: mpsc::Receiver<(T, Weight)>,
     urgent: Arc<Notify>,
     bounds: Bounds,
+    /// The writes that have been taken from the channel but are not yet in a batch.
     taken: BTreeMap<Option<AppId>, VecDeque<(T, Weight)>>,
     count: usize,
-    /// The keys of `taken`, in the order in which they are served.
+    /// The apps that have pending writes, in the order in which they are served.
     round_robin: VecDeque<Option<AppId>>,
-    /// [`PACE`] after the last batch with a paced write.
+    /// The end of the [`PACE`] interval that began with the last batch that had a paced write.
     paced_until: Option<Instant>,
 }
 
 impl<T> Batches<T> {
-    /// Waits for a write; `false` if the queue is closed and empty. Loses nothing when cancelled.
+    /// Waits for a write. Returns `false` if the queue is closed and empty. This method is
+    /// cancel-safe.
     pub async fn wait(&mut self) -> bool {
-        self.count > 0
-            || self
-                .receiver
-                .recv()
-                .await
-                .map(|write| self.take(write))
-                .is_some()
+        if self.count > 0 {
+            return true;
+        }
+        let Some(write) = self.receiver.recv().await else {
+            return false;
+        };
+        self.take(write);
+        true
     }
 
-    /// The next batch, which may be empty. A write that `may_join` refuses keeps its place.
+    /// Returns the next batch, which may be empty. A write for which `may_join` returns `false`
+    /// keeps its position in the queue.
     pub async fn next(&mut self, mut may_join: impl FnMut(&T) -> bool) -> Vec<T> {
         self.take_queued();
-        let wait = match self.urgency() {
+        let delay = match self.urgency() {
             Urgency::Unawaited => Some(sleep(LINGER)),
             Urgency::Paced => self.paced_until.map(sleep_until),
             Urgency::Urgent => None,
         };
-        if let Some(wait) = wait {
-            // Further writes do not wake the committer meanwhile, which would cost more than
-            // storing them.
+        if let Some(delay) = delay {
+            // Only an urgent write ends the delay early. Waking the committer for every write would
+            // cost more CPU than storing the write.
             tokio::select! {
-                () = wait => {}
+                () = delay => {}
                 () = self.urgent.notified() => {}
             }
             self.take_queued();
         }
 
-        let mut has_paced = false;
+        let mut has_paced_write = false;
         let mut batch = Vec::new();
         let Bounds {
             rows_max: mut rows_left,
@@ -218,28 +225,31 @@ impl<T> Batches<T> {
 
         let mut is_full = false;
         for _ in 0..self.round_robin.len() {
-            let next = self.round_robin.pop_front_if(|_| !is_full);
-            let Some((app, mut writes)) = next.and_then(|app| self.taken.remove_entry(&app)) else {
+            if is_full {
+                break;
+            }
+            let next_app = self.round_robin.pop_front();
+            let Some((app, mut writes)) = next_app.and_then(|app| self.taken.remove_entry(&app))
+            else {
                 break;
             };
 
-            let mut refused = Vec::new();
+            let mut skipped = Vec::new();
             while let Some((write, weight)) = writes.pop_front_if(|_| !is_full) {
                 if !may_join(&write) {
-                    refused.push((write, weight));
+                    skipped.push((write, weight));
                     continue;
                 }
                 batch.push(write);
-                has_paced |= weight.urgency == Urgency::Paced;
+                has_paced_write |= weight.urgency == Urgency::Paced;
                 rows_left = rows_left.saturating_sub(weight.rows);
                 bytes_left = bytes_left.saturating_sub(weight.bytes);
                 is_full = rows_left == 0 || bytes_left == 0;
             }
 
-            refused
-                .into_iter()
-                .rev()
-                .for_each(|write| writes.push_front(write));
+            for write in skipped.into_iter().rev() {
+                writes.push_front(write);
+            }
             if !writes.is_empty() {
                 self.taken.insert(app, writes);
                 self.round_robin.push_back(app);
@@ -247,7 +257,7 @@ impl<T> Batches<T> {
         }
 
         self.count -= batch.len();
-        if has_paced {
+        if has_paced_write {
             self.paced_until = Some(sleep(PACE).deadline());
         }
         batch
@@ -270,7 +280,8 @@ impl<T> Batches<T> {
         }
     }
 
-    /// The urgency of the most urgent write. A batch that is empty or full does not wait either.
+    /// Returns the highest urgency among the pending writes. An empty or full batch counts as
+    /// urgent, because a delay would not improve it.
     fn urgency(&self) -> Urgency {
         let mut rows = 0;
         let mut highest = Urgency::Unawaited;

@@ -4,7 +4,7 @@
 use parking_lot::Mutex;
 use ractor::{ActorRef, Message};
 
-/// The mailbox message of an actor that uses an inbox.
+/// The ractor message that wakes an actor that uses an inbox.
 #[derive(Debug)]
 pub enum Wake {
     /// The inbox has pending items.
@@ -15,7 +15,7 @@ pub enum Wake {
 
 impl Message for Wake {}
 
-/// Why a push failed. Carries the rejected item.
+/// The reason why a push failed, with the rejected item.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refused<T> {
     Full(T),
@@ -32,7 +32,8 @@ pub struct Inbox<T> {
 struct Inner<T> {
     items: Vec<T>,
     actor: Option<ActorRef<Wake>>,
-    /// Whether a wake-up was already sent for the pending items, or they are claimed.
+    /// Whether someone is already responsible for the pending items. Either the actor has been
+    /// woken, or a caller has claimed the items.
     woken: bool,
     closed: bool,
 }
@@ -51,12 +52,12 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Sets the actor to wake. Call on every start and restart.
+    /// Sets the actor to wake. The actor must call this on every start and restart.
     pub fn attach(&self, actor: ActorRef<Wake>) {
-        let mut inner = self.inner.lock();
-        inner.woken = false;
-        inner.actor = Some(actor);
-        inner.wake();
+        let mut state = self.inner.lock();
+        state.woken = false;
+        state.actor = Some(actor);
+        state.wake();
     }
 
     /// Drops the reference to a stopping actor, which frees its mailbox.
@@ -68,10 +69,11 @@ impl<T> Inbox<T> {
         self.push_within(item, self.items_max, Inner::wake)
     }
 
-    /// Pushes regardless of capacity. For items that free resources or are bounded elsewhere.
+    /// Pushes an item even if the inbox is full. Use this for items that free resources or that are
+    /// limited in another way.
     ///
     /// # Errors
-    /// Only [`Refused::Closed`].
+    /// Fails only if the inbox is closed.
     pub fn push_always(&self, item: T) -> Result<(), Refused<T>> {
         self.push_within(item, usize::MAX, Inner::wake)
     }
@@ -79,44 +81,45 @@ impl<T> Inbox<T> {
     /// Like [`Self::push_always`], but does not wake the actor.
     ///
     /// # Errors
-    /// Only [`Refused::Closed`].
+    /// Fails only if the inbox is closed.
     pub fn push_quietly(&self, item: T) -> Result<(), Refused<T>> {
         self.push_within(item, usize::MAX, |_| ())
     }
 
-    /// Like [`Self::push`], followed by [`Self::claim`] instead of a wake-up.
+    /// Like [`Self::push`], but calls [`Self::claim`] instead of waking the actor.
     pub fn push_and_claim(&self, item: T) -> Result<bool, Refused<T>> {
         self.push_within(item, self.items_max, Inner::claim)
     }
 
-    /// Takes over the duty to get the pending items handled, unless there are none or another task
-    /// has that duty. A caller that gets `true` must call [`Self::take`] or [`Self::hand_over`].
+    /// Makes the caller responsible for processing the pending items. Returns `false` if there are
+    /// no items or another task is already responsible. A caller that gets `true` must call
+    /// [`Self::take`] or [`Self::hand_over`].
     pub fn claim(&self) -> bool {
         self.inner.lock().claim()
     }
 
-    /// Leaves claimed items to the actor.
+    /// Gives up a claim, and wakes the actor to process the items instead.
     pub fn hand_over(&self) {
-        let mut inner = self.inner.lock();
-        inner.woken = false;
-        inner.wake();
+        let mut state = self.inner.lock();
+        state.woken = false;
+        state.wake();
     }
 
     fn push_within<R>(
         &self,
         item: T,
         items_max: usize,
-        then: impl FnOnce(&mut Inner<T>) -> R,
+        after_push: impl FnOnce(&mut Inner<T>) -> R,
     ) -> Result<R, Refused<T>> {
-        let mut inner = self.inner.lock();
-        if inner.closed {
+        let mut state = self.inner.lock();
+        if state.closed {
             return Err(Refused::Closed(item));
         }
-        if inner.items.len() >= items_max {
+        if state.items.len() >= items_max {
             return Err(Refused::Full(item));
         }
-        inner.items.push(item);
-        Ok(then(&mut inner))
+        state.items.push(item);
+        Ok(after_push(&mut state))
     }
 
     /// Wakes the actor if items are pending and no wake-up is outstanding.
@@ -127,17 +130,18 @@ impl<T> Inbox<T> {
     /// Wakes the actor even if nothing is pending.
     pub fn wake_anyway(&self) {
         if let Some(actor) = &self.inner.lock().actor {
-            let _gone = actor.send_message(Wake::Work);
+            // Sending fails only if the actor has stopped.
+            let _ = actor.send_message(Wake::Work);
         }
     }
 
-    /// How many pending items pass the test.
-    pub fn count(&self, test: impl Fn(&T) -> bool) -> usize {
+    /// Counts the pending items that match `predicate`.
+    pub fn count(&self, predicate: impl Fn(&T) -> bool) -> usize {
         self.inner
             .lock()
             .items
             .iter()
-            .filter(|item| test(item))
+            .filter(|item| predicate(item))
             .count()
     }
 
@@ -154,23 +158,23 @@ impl<T> Inbox<T> {
     /// Takes all pending items.
     #[must_use]
     pub fn take(&self) -> Vec<T> {
-        let mut inner = self.inner.lock();
-        inner.woken = false;
-        std::mem::take(&mut inner.items)
+        let mut state = self.inner.lock();
+        state.woken = false;
+        std::mem::take(&mut state.items)
     }
 
-    /// Returns whether the inbox is now closed.
+    /// Closes the inbox if it has no pending items. Returns whether the inbox is now closed.
     pub fn close_if_empty(&self) -> bool {
-        let mut inner = self.inner.lock();
-        inner.closed |= inner.items.is_empty();
-        inner.closed
+        let mut state = self.inner.lock();
+        state.closed |= state.items.is_empty();
+        state.closed
     }
 
     /// Closes the inbox and returns the pending items.
     pub fn close(&self) -> Vec<T> {
-        let mut inner = self.inner.lock();
-        inner.closed = true;
-        std::mem::take(&mut inner.items)
+        let mut state = self.inner.lock();
+        state.closed = true;
+        std::mem::take(&mut state.items)
     }
 }
 
@@ -186,7 +190,7 @@ impl<T> Inner<T> {
         {
             // A stopped actor is restarted or has its inbox closed, so losing this wake-up is
             // harmless.
-            let _gone = actor.send_message(Wake::Work);
+            let _ = actor.send_message(Wake::Work);
             self.woken = true;
         }
     }

@@ -1,8 +1,10 @@
-//! Lets the sender of a message do its receiver's work, once it has finished its own.
+//! Lets the task that sends commands to an actor also process those commands, after the task has
+//! finished its own work.
 //!
-//! Waking an actor costs a mailbox message, a task switch and often another thread, all with cold
-//! caches. Code that feeds many actors opens a [`scope`]; actors that are fed within it run at its
-//! end, on the same thread. By then they have all that it had for them, and it holds no lock.
+//! Waking an actor costs a mailbox message, a task switch and often a move to another thread with
+//! cold CPU caches. To avoid this, code that sends to many actors opens a [`scope`]. Actors that
+//! receive commands inside the scope run on the same thread when the scope ends. At that point, the
+//! sender has queued all of its commands and has released its locks.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -12,45 +14,52 @@ use crate::egress::batch;
 
 /// An actor whose inbox another task can process.
 pub(crate) trait Deferred {
-    /// Must neither block nor panic.
+    /// Processes the inbox. This method must not block or panic.
     fn run(self: Arc<Self>);
 }
 
 thread_local! {
-    /// `Some` within a scope.
-    static DUE: RefCell<Option<Vec<Arc<dyn Deferred>>>> = const { RefCell::new(None) };
+    /// The actors to run when the current scope ends. This is `None` outside a scope.
+    static DEFERRED_ACTORS: RefCell<Option<Vec<Arc<dyn Deferred>>>> = const { RefCell::new(None) };
 }
 
-/// Runs `feed`, and then the actors that it has fed. The caller must hold no lock that they may
-/// need.
-pub fn scope<T>(feed: impl FnOnce() -> T) -> T {
+/// Runs `send_commands`, and then runs the actors that received the commands. The caller must not
+/// hold a lock that those actors may need.
+pub fn scope<T>(send_commands: impl FnOnce() -> T) -> T {
     if is_open() {
-        return feed();
+        return send_commands();
     }
 
-    DUE.set(Some(Vec::new()));
+    DEFERRED_ACTORS.set(Some(Vec::new()));
     // Nobody else wakes the deferred actors, so they must run even after a panic.
-    let fed = catch_unwind(AssertUnwindSafe(feed));
-    while let Some(due) = DUE.replace(Some(Vec::new())).filter(|due| !due.is_empty()) {
-        batch::scope(|| due.into_iter().for_each(Deferred::run));
+    let result = catch_unwind(AssertUnwindSafe(send_commands));
+    while let Some(actors) = DEFERRED_ACTORS
+        .replace(Some(Vec::new()))
+        .filter(|actors| !actors.is_empty())
+    {
+        batch::scope(|| {
+            for actor in actors {
+                actor.run();
+            }
+        });
     }
 
-    DUE.set(None);
-    fed.unwrap_or_else(|panic| resume_unwind(panic))
+    DEFERRED_ACTORS.set(None);
+    result.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// Polls a future within a [`scope`] each time.
+/// Awaits a future, and opens a [`scope`] around each poll.
 pub async fn scoped<F: Future + Unpin>(mut future: F) -> F::Output {
     std::future::poll_fn(|context| scope(|| std::pin::Pin::new(&mut future).poll(context))).await
 }
 
 pub(crate) fn is_open() -> bool {
-    DUE.with_borrow(Option::is_some)
+    DEFERRED_ACTORS.with_borrow(Option::is_some)
 }
 
 /// Runs an actor at the end of the open scope.
 pub(crate) fn defer(actor: Arc<dyn Deferred>) {
-    DUE.with_borrow_mut(|due| due.get_or_insert_default().push(actor));
+    DEFERRED_ACTORS.with_borrow_mut(|due| due.get_or_insert_default().push(actor));
 }
 
 #[cfg(test)]

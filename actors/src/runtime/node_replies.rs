@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The replies so far, by the number of their request.
+/// The replies that have arrived so far, keyed by request number.
 pub(crate) struct Replies<T>(Mutex<HashMap<u64, watch::Sender<Vec<T>>>>);
 
 impl<T: Clone> Replies<T> {
@@ -14,38 +14,34 @@ impl<T: Clone> Replies<T> {
         Self(Mutex::default())
     }
 
-    /// Calls `send`, which returns how many replies to expect, and returns those that arrive in
-    /// time.
+    /// Calls `send`, which must return the number of replies to expect. Returns the replies that
+    /// arrive before the timeout.
     pub async fn collect(
         &self,
-        number: u64,
-        within: Duration,
+        request_number: u64,
+        timeout: Duration,
         send: impl FnOnce() -> usize,
     ) -> Vec<T> {
         let (sender, mut replies) = watch::channel(Vec::new());
-        // Before sending, because a reply may arrive before `send` returns.
-        self.0.lock().insert(number, sender);
-        let _pending = Pending(self, number);
+        // The request is registered first, because a reply may arrive before `send` returns.
+        self.0.lock().insert(request_number, sender);
+        let _guard = Pending(self, request_number);
+
         let expected = send();
-        drop(
-            tokio::time::timeout(
-                within,
-                replies.wait_for(|replies| replies.len() >= expected),
-            )
-            .await,
-        );
+        let all_replies = replies.wait_for(|replies| replies.len() >= expected);
+        drop(tokio::time::timeout(timeout, all_replies).await);
         replies.borrow().iter().take(expected).cloned().collect()
     }
 
-    /// Ignores a reply that nobody waits for any more.
-    pub fn add(&self, number: u64, reply: T) {
-        if let Some(replies) = self.0.lock().get(&number) {
+    /// Adds a reply to its request. The reply is ignored if the request has already finished.
+    pub fn add(&self, request_number: u64, reply: T) {
+        if let Some(replies) = self.0.lock().get(&request_number) {
             replies.send_modify(|replies| replies.push(reply));
         }
     }
 }
 
-/// Forgets a request even if its caller is cancelled.
+/// Removes a request when dropped, so that a cancelled caller does not leak its entry.
 struct Pending<'a, T>(&'a Replies<T>, u64);
 
 impl<T> Drop for Pending<'_, T> {

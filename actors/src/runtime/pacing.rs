@@ -1,10 +1,11 @@
-//! Spaces out the batches of background work, so that most requests find the store free.
+//! Adds pauses between the batches of a background job, so that the store is usually free when a
+//! client's request arrives.
 
 use std::time::Duration;
 
 use crate::ports::environment::Environment;
 
-/// A pause lasts this many times as long as the batch before it.
+/// Each pause is this many times as long as the batch before it.
 const PAUSE_PER_BATCH: u64 = 3;
 const PAUSE_US_MAX: u64 = 1_000_000;
 
@@ -29,10 +30,10 @@ impl Pacer {
 
     /// Runs a batch once the pause after the previous one is over.
     pub async fn run<T>(&mut self, batch: impl Future<Output = T>) -> T {
-        if let pause_us @ 1.. = self
+        let pause_us = self
             .next_at_us
-            .saturating_sub(self.environment.monotonic_us())
-        {
+            .saturating_sub(self.environment.monotonic_us());
+        if pause_us > 0 {
             tokio::time::sleep(Duration::from_micros(pause_us)).await;
         }
 

@@ -1,5 +1,5 @@
-//! Token buckets by agent, credential or address. Refilled buckets are evicted, so the table holds
-//! only the keys that are being limited.
+//! Rate limits with one token bucket for each agent, credential or IP address. Full buckets are
+//! evicted, so the table contains only the keys that have recently used tokens.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -8,8 +8,8 @@ use muster_protocol::cluster::usage::rate_report_threshold;
 use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
 use parking_lot::Mutex;
 
-/// Buckets by key. They have the same rate, except for keys that are used with
-/// [`Buckets::take_at`].
+/// One token bucket for each key. All buckets have the same rate, unless the caller passes a
+/// different rate to [`Buckets::take_at`].
 pub struct Buckets<K> {
     rate: Rate,
     table: Mutex<Table<K>>,
@@ -17,14 +17,15 @@ pub struct Buckets<K> {
 
 struct Table<K> {
     buckets: HashMap<K, Bucket>,
-    /// Table size that triggers eviction of full buckets.
+    /// The table size at which full buckets are next evicted.
     sweep_at: usize,
 }
 
-/// A bucket, and the tokens taken since the last report to other nodes.
+/// The token bucket of one key.
 struct Bucket {
     rate: Rate,
     tokens: TokenBucket,
+    /// The number of tokens taken since the last usage report to the other nodes.
     untold: u32,
 }
 
@@ -38,7 +39,7 @@ impl Bucket {
     }
 }
 
-/// Smallest table that is swept.
+/// Tables that are smaller than this are never swept for full buckets.
 const SWEEP_MIN: usize = 1_024;
 
 impl<K: Eq + Hash> Table<K> {
@@ -53,8 +54,8 @@ impl<K: Eq + Hash> Table<K> {
             .or_insert_with(|| Bucket::new(rate, now_ms))
     }
 
-    /// Starts a key's bucket anew if it has another rate, as when another node's report has made
-    /// it.
+    /// Returns the key's bucket, and resets the bucket if its rate differs from `rate`. The rate
+    /// can differ because a usage report from another node creates buckets with the default rate.
     fn bucket_at(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
         let bucket = self.bucket(key, rate, now_ms);
         if bucket.rate != rate {
@@ -79,12 +80,12 @@ impl<K: Eq + Hash> Buckets<K> {
     /// Takes one token.
     ///
     /// # Errors
-    /// The bucket is empty. Carries the milliseconds until the next token.
+    /// Fails if the bucket is empty. The error is the number of milliseconds until the next token.
     pub fn take(&self, key: K, now_ms: u64) -> Result<(), u64> {
         self.take_at(key, self.rate, now_ms)
     }
 
-    /// Like [`Self::take`], with a rate of the key's own.
+    /// Like [`Self::take`], but uses a rate that is specific to this key.
     pub fn take_at(&self, key: K, rate: Rate, now_ms: u64) -> Result<(), u64> {
         let mut table = self.table.lock();
         let bucket = table.bucket_at(key, rate, now_ms);
@@ -93,7 +94,8 @@ impl<K: Eq + Hash> Buckets<K> {
         Ok(())
     }
 
-    /// Milliseconds until a token is available; 0 if one is now.
+    /// Returns the number of milliseconds until a token is available, or 0 if a token is available
+    /// now.
     pub fn wait_ms(&self, key: K, rate: Rate, now_ms: u64) -> u64 {
         self.table
             .lock()
@@ -116,24 +118,25 @@ impl<K: Eq + Hash> Buckets<K> {
         bucket.tokens.charge(bucket.rate, tokens, now_ms);
     }
 
-    /// Takes the unreported usage of up to `most` keys that reach the report threshold for a
-    /// cluster of `nodes`.
+    /// Returns and resets the unreported usage of up to `keys_max` keys. A key is included only if
+    /// its usage has reached the reporting threshold for a cluster of `node_count` nodes.
     #[must_use]
-    pub fn untold(&self, nodes: usize, most: usize) -> Vec<(K, u32)>
+    pub fn untold(&self, node_count: usize, keys_max: usize) -> Vec<(K, u32)>
     where
         K: Copy,
     {
         let mut table = self.table.lock();
-        let much = table
+        let over_threshold = table
             .buckets
             .iter_mut()
-            .filter(|(_, bucket)| bucket.untold >= rate_report_threshold(bucket.rate, nodes))
-            .take(most);
-        much.map(|(key, bucket)| (*key, std::mem::take(&mut bucket.untold)))
+            .filter(|(_, bucket)| bucket.untold >= rate_report_threshold(bucket.rate, node_count))
+            .take(keys_max);
+        over_threshold
+            .map(|(key, bucket)| (*key, std::mem::take(&mut bucket.untold)))
             .collect()
     }
 
-    /// Tokens a key has left.
+    /// Returns the number of tokens that a key has left.
     #[must_use]
     pub fn remaining(&self, key: &K, now_ms: u64) -> u32 {
         let mut table = self.table.lock();
@@ -145,7 +148,7 @@ impl<K: Eq + Hash> Buckets<K> {
             })
     }
 
-    /// Keys in the table.
+    /// Returns the number of keys in the table.
     #[must_use]
     pub fn len(&self) -> usize {
         self.table.lock().buckets.len()

@@ -1,5 +1,6 @@
-//! Replies that are sent on every path. One that is dropped, as when its actor crashes or the node
-//! stops, sends an error. The operation may have happened all the same.
+//! Reply handles, which guarantee that a request always gets a result. If a handle is dropped
+//! without a reply, for example because its actor crashes or the node stops, the handle sends an
+//! error. The requested operation may still have taken effect in that case.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::egress::Outlet;
 use crate::ports::store::StoreError;
 
-/// A party that waits for a result.
+/// The receiver of a request's result.
 pub trait Requester: Sized {
     type Value;
     type Error: From<Unanswered>;
@@ -20,7 +21,7 @@ pub trait Requester: Sized {
     fn receive(self, result: Result<Self::Value, Self::Error>);
 }
 
-/// The error of a reply that was dropped.
+/// The error that a reply handle sends if it is dropped without a reply.
 pub struct Unanswered;
 
 impl From<Unanswered> for Refusal {
@@ -35,7 +36,7 @@ impl From<Unanswered> for StoreError {
     }
 }
 
-/// Gives its requester exactly one result.
+/// A reply handle, which delivers exactly one result to its requester.
 pub struct ReplyTo<R: Requester>(Option<R>);
 
 impl<R: Requester> ReplyTo<R> {
@@ -55,7 +56,8 @@ impl<R: Requester> ReplyTo<R> {
         }
     }
 
-    /// Drops the requester, which is answered in another way.
+    /// Discards the handle without sending an error. Use this if the requester gets its result in
+    /// another way.
     pub fn cancel(mut self) {
         self.0 = None;
     }
@@ -80,15 +82,15 @@ impl<T, E: From<Unanswered>> Requester for Callback<T, E> {
     }
 }
 
-/// The usual reply, which calls a function.
+/// The most common reply handle, which passes the result to a callback.
 pub type Reply<T, E = Refusal> = ReplyTo<Callback<T, E>>;
 
 impl<T: Send + 'static, E: From<Unanswered> + Send + 'static> Reply<T, E> {
-    pub fn new(then: impl FnOnce(Result<T, E>) + Send + 'static) -> Self {
-        Self::to(Box::new(then))
+    pub fn new(callback: impl FnOnce(Result<T, E>) + Send + 'static) -> Self {
+        Self::to(Box::new(callback))
     }
 
-    /// A reply, and the future of its result.
+    /// Returns a reply handle, and a future that resolves to the result sent through the handle.
     pub fn channel() -> (Self, impl Future<Output = Result<T, E>> + Send) {
         let (sender, receiver) = oneshot::channel();
         let reply = Self::new(|result| drop(sender.send(result)));
@@ -97,11 +99,11 @@ impl<T: Send + 'static, E: From<Unanswered> + Send + 'static> Reply<T, E> {
         })
     }
 
-    /// Keeps a share or permit until just before the reply is sent.
+    /// Attaches a permit, which is released just before the reply is sent.
     #[must_use]
-    pub fn holding(self, share: impl Send + 'static) -> Self {
+    pub fn holding(self, permit: impl Send + 'static) -> Self {
         Self::new(move |result| {
-            drop(share);
+            drop(permit);
             self.send(result);
         })
     }
@@ -109,21 +111,24 @@ impl<T: Send + 'static, E: From<Unanswered> + Send + 'static> Reply<T, E> {
 
 impl<T: Send + 'static> Reply<T> {
     pub fn refuse_all(replies: Vec<Self>, refusal: &Refusal) {
-        replies
-            .into_iter()
-            .for_each(|reply| reply.send(Err(refusal.clone())));
+        for reply in replies {
+            reply.send(Err(refusal.clone()));
+        }
     }
 
-    /// The reply to a push on a channel. The replies of one transaction share few writes.
+    /// Returns a handle that sends its result as the reply to a Phoenix push. The reply is buffered
+    /// briefly, so that all replies from one transaction need only a few socket writes.
     pub fn to_push(
-        outlet: Arc<Outlet>,
+        subscriber: Arc<Outlet>,
         reference: Ref,
-        response: impl FnOnce(&T) -> Json + Send + 'static,
+        to_response: impl FnOnce(&T) -> Json + Send + 'static,
     ) -> Self {
         Self::new(move |result| {
             match result {
-                Ok(value) => outlet.reply_soon(&reference, Status::Ok, &response(&value)),
-                Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
+                Ok(value) => subscriber.reply_soon(&reference, Status::Ok, &to_response(&value)),
+                Err(refusal) => {
+                    subscriber.reply_soon(&reference, Status::Error, &refusal.response())
+                }
             };
         })
     }

@@ -1,11 +1,11 @@
-//! Records that several parties change (negotiations, payment channels, teams): one actor for each
-//! record in use on this node.
+//! Actors for records that several agents change, namely negotiations, payment channels and teams.
+//! Each record that is in use on this node has one actor, called a session.
 //!
-//! The actor passes commands one at a time to a pure function ([`Rules::decide`]) and commits the
-//! result before publishing it. Several nodes may run an actor for the same record: writes are
-//! compare-and-set, and the loser ([`StoreError::Conflict`]) reads again and decides again. So no
-//! node owns a record and nothing moves when one fails. Streams have owners because they cannot
-//! afford a read per chunk.
+//! The actor passes commands one at a time to a pure function ([`Rules::decide`]), and commits the
+//! result before notifying anyone. Several nodes may run an actor for the same record, because
+//! writes use compare-and-set. After a conflict ([`StoreError::Conflict`]), the actor reloads the
+//! record and decides again. No node owns a record, so nothing has to move when a node fails.
+//! Streams do have an owner node, because a read for every chunk would be too slow.
 
 mod actor;
 
@@ -43,7 +43,7 @@ pub trait Rules: Send + Sync + 'static {
     /// The reply to the caller.
     type Answer: Send + 'static;
 
-    /// For logs and metrics.
+    /// The name of this kind of record in logs and metrics.
     const NAME: &'static str;
 
     async fn load(&self, id: Self::Id) -> StoreResult<Self::Record>;
@@ -59,33 +59,34 @@ pub trait Rules: Send + Sync + 'static {
     /// Stores a change if the record still matches `before`. Returns the updated record.
     ///
     /// # Errors
-    /// [`crate::ports::store::StoreError::Conflict`]: it has changed since it was read.
+    /// Fails with [`crate::ports::store::StoreError::Conflict`] if the record has changed since it
+    /// was read.
     async fn save(&self, before: &Self::Record, change: &Self::Change)
     -> StoreResult<Self::Record>;
 
     /// Notifies the parties of a committed change.
     fn tell(&self, after: &Self::Record, change: &Self::Change);
 
-    /// Records with a deadline that has passed, oldest first.
+    /// Returns the ids of records whose deadline has passed, oldest first.
     async fn due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<Self::Id>>;
 
-    /// The command to run on each record returned by [`Self::due`].
+    /// Returns the command to run on each record that [`Self::due`] returns.
     fn when_due(&self) -> Self::Command;
 }
 
 pub struct Decision<R: Rules + ?Sized> {
     /// The change to store, if any. A rejected command may also have one.
     pub change: Option<R::Change>,
-    /// Sent to the caller once the change is stored.
+    /// The result that the caller receives once the change is stored.
     pub answer: Result<R::Answer, Refusal>,
 }
 
 impl<R: Rules + ?Sized> Decision<R> {
     #[must_use]
-    pub const fn unchanged(answer: R::Answer) -> Self {
+    pub const fn unchanged(response: R::Answer) -> Self {
         Self {
             change: None,
-            answer: Ok(answer),
+            answer: Ok(response),
         }
     }
 
@@ -98,17 +99,17 @@ impl<R: Rules + ?Sized> Decision<R> {
     }
 
     #[must_use]
-    pub const fn changed(change: R::Change, answer: R::Answer) -> Self {
+    pub const fn changed(change: R::Change, response: R::Answer) -> Self {
         Self {
             change: Some(change),
-            answer: Ok(answer),
+            answer: Ok(response),
         }
     }
 }
 
 /// Maximum pending commands per record.
 const INBOX_COMMANDS_MAX: usize = 256;
-/// Maximum due records per sweep.
+/// Maximum overdue records that one sweep processes.
 const DUE_AT_ONCE: usize = 1_000;
 
 /// Maximum records that a sweep processes concurrently.
@@ -137,19 +138,24 @@ struct Registry<R: Rules> {
 pub struct Sessions<R: Rules>(Arc<Registry<R>>);
 
 impl<R: Rules> Sessions<R> {
-    /// `live_max` limits the concurrent actors on this node.
-    pub fn new(rules: R, live_max: Limit, environment: Environment, metrics: Arc<Metrics>) -> Self {
+    /// Creates the router. `active_max` limits the number of concurrent actors on this node.
+    pub fn new(
+        rules: R,
+        active_max: Limit,
+        environment: Environment,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         let dynamic_supervisor = DynamicSupervisor::new(R::NAME, R::NAME, metrics);
         Self(Arc::new(Registry {
             rules,
             live: Mutex::default(),
-            live_max,
+            live_max: active_max,
             dynamic_supervisor,
             environment,
         }))
     }
 
-    /// The child spec of these actors' supervisor.
+    /// Returns the child spec of the supervisor of these actors.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.0.dynamic_supervisor.child()
@@ -163,7 +169,7 @@ impl<R: Rules> Sessions<R> {
     /// Reads a record from the store, bypassing its actor.
     ///
     /// # Errors
-    /// `not_found`, or the store cannot be read.
+    /// Fails if the record does not exist or the store cannot be read.
     pub async fn read(&self, id: R::Id) -> Result<R::Record, Refusal> {
         self.0.rules.load(id).await.map_err(Refusal::from)
     }
@@ -171,11 +177,11 @@ impl<R: Rules> Sessions<R> {
     /// Runs a command on a record, starting its actor if needed.
     ///
     /// # Errors
-    /// Rejected by the rules; `not_found`; `overloaded` if the inbox is full or too many actors are
-    /// live; the store is unavailable.
+    /// Fails if the command is rejected, the record does not exist or the store is unavailable.
+    /// Fails with `overloaded` if the record's inbox is full or too many actors are running.
     pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
-        let (reply, answer) = Reply::channel();
-        let mut asked = PendingCommand {
+        let (reply, response) = Reply::channel();
+        let mut pending = PendingCommand {
             command,
             reply,
             span: Span::current(),
@@ -183,7 +189,7 @@ impl<R: Rules> Sessions<R> {
 
         loop {
             let (inbox, is_new) = self.inbox(id)?;
-            let pushed = inbox.push(asked);
+            let pushed = inbox.push(pending);
             if is_new {
                 self.start(id, &inbox).await?;
             }
@@ -191,60 +197,64 @@ impl<R: Rules> Sessions<R> {
             match pushed {
                 Ok(()) => break,
                 Err(Refused::Full(_)) => return Err(ErrorCode::Overloaded.into()),
-                // The actor has just stopped: retry with a new one.
-                Err(Refused::Closed(back)) => asked = back,
+                // The actor has just stopped, so the loop retries with a new actor.
+                Err(Refused::Closed(returned)) => pending = returned,
             }
         }
 
-        answer.await
+        response.await
     }
 
     /// Processes records whose deadlines have passed.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let now = self.0.environment.now();
-        let due = self.0.rules.due(now, DUE_AT_ONCE).await?;
+        let overdue_ids = self.0.rules.due(now, DUE_AT_ONCE).await?;
 
-        // Run concurrently, so that they share transactions.
-        let mut asking = tokio::task::JoinSet::new();
-        for id in due {
-            if asking.len() >= SWEPT_AT_ONCE {
-                let _one_is_done = asking.join_next().await;
+        // The commands run concurrently, so that their writes can be committed together.
+        let mut running = tokio::task::JoinSet::new();
+        for id in overdue_ids {
+            if running.len() >= SWEPT_AT_ONCE {
+                running.join_next().await;
             }
 
             let sessions = Self(self.0.clone());
-            asking.spawn(async move {
+            running.spawn(async move {
                 static FAILURES: FailureLog = FailureLog::new("due deadlines");
                 let refusal = sessions.ask(id, sessions.0.rules.when_due()).await.err();
-                // Other refusals mean that the record has ended or was deleted meanwhile.
+                // Any other error means that the record has ended or has been deleted in the
+                // meantime, which is not a failure of the sweep.
                 let failure = refusal.filter(|refusal| {
                     refusal.code.retryable() || refusal.code == ErrorCode::Internal
                 });
-                FAILURES.note(failure.map_or(Ok(()), |refusal| {
-                    Err(format!("{} {id:?}: {refusal}", R::NAME))
-                }));
+                let outcome = match failure {
+                    Some(refusal) => Err(format!("{} {id:?}: {refusal}", R::NAME)),
+                    None => Ok(()),
+                };
+                FAILURES.note(outcome);
             });
         }
 
-        while asking.join_next().await.is_some() {}
+        while running.join_next().await.is_some() {}
         Ok(())
     }
 
+    /// Returns the record's inbox, and whether the inbox was just created and still needs an actor.
     fn inbox(&self, id: R::Id) -> Result<(Waiting<R>, bool), Refusal> {
-        let mut live = self.0.live.lock();
-        if let Some(inbox) = live.get(&id) {
+        let mut inboxes = self.0.live.lock();
+        if let Some(inbox) = inboxes.get(&id) {
             return Ok((inbox.clone(), false));
         }
-        if live.len() >= self.0.live_max.value {
+        if inboxes.len() >= self.0.live_max.value {
             return Err(self.0.live_max.refusal(ErrorCode::Overloaded));
         }
         let inbox = Arc::new(Inbox::new(INBOX_COMMANDS_MAX));
-        live.insert(id, inbox.clone());
+        inboxes.insert(id, inbox.clone());
         Ok((inbox, true))
     }
 
     async fn start(&self, id: R::Id, inbox: &Waiting<R>) -> Result<(), Refusal> {
         // The guard removes the registry entry on every path, including cancellation of the caller.
-        let life = RegistryGuard {
+        let guard = RegistryGuard {
             registry: self.0.clone(),
             id,
             inbox: inbox.clone(),
@@ -258,7 +268,7 @@ impl<R: Rules> Sessions<R> {
         Actor::spawn_linked(
             None,
             SessionActor(std::marker::PhantomData),
-            life,
+            guard,
             supervisor,
         )
         .await
@@ -267,8 +277,8 @@ impl<R: Rules> Sessions<R> {
     }
 }
 
-/// The actor's registry entry. Dropped when the actor stops or crashes, which fails the pending
-/// commands.
+/// Removes an actor's registry entry and fails its pending commands when dropped, which happens
+/// when the actor stops or crashes.
 struct RegistryGuard<R: Rules> {
     registry: Arc<Registry<R>>,
     id: R::Id,
@@ -277,14 +287,14 @@ struct RegistryGuard<R: Rules> {
 
 impl<R: Rules> Drop for RegistryGuard<R> {
     fn drop(&mut self) {
-        let mut live = self.registry.live.lock();
-        if live
+        let mut inboxes = self.registry.live.lock();
+        if inboxes
             .get(&self.id)
-            .is_some_and(|known| Arc::ptr_eq(known, &self.inbox))
+            .is_some_and(|registered| Arc::ptr_eq(registered, &self.inbox))
         {
-            live.remove(&self.id);
+            inboxes.remove(&self.id);
         }
-        drop(live);
+        drop(inboxes);
         drop(self.inbox.close());
     }
 }

@@ -1,11 +1,14 @@
-//! Divides a capacity among its holders, so that none can use it up.
+//! A semaphore that divides its capacity fairly among holders, such as users, so that no single
+//! holder can use all of it.
 //!
-//! A holder may have as much as remains free. One alone thus gets half, and there is always room
-//! for the next. Since anybody can appear as many strangers, all ownerless agents together count on
-//! half of the capacity, and all anonymous clients on a quarter.
+//! A holder's total usage may not exceed the capacity that is currently free. A single busy holder
+//! therefore gets about half, and some capacity always remains for the next holder. Anyone can
+//! create many unauthenticated identities, so these have lower limits: all agents without an owner
+//! can together use half of the capacity, and all anonymous clients a quarter.
 //!
-//! An end user is a *member* of their app's owner. A member uses the owner's share, and gets only a
-//! part of it.
+//! Holders can form groups. An end user is a *member* of the group of the user who owns the app. A
+//! member's usage counts against the group's quota, and each member may use only a part of that
+//! quota.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -19,23 +22,26 @@ use muster_protocol::limits::Tenant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+/// The key by which a semaphore tracks usage, such as a user, an agent or an IP address.
 pub trait Holder: Copy + Eq + Hash + Send + Sync + 'static {
-    /// Holders of rank `n` together get the capacity halved `n` times.
+    /// Returns the holder's trust level, where 0 is the most trusted. All holders of rank `n`
+    /// together may use `capacity / 2^n`.
     fn rank(&self) -> usize {
         0
     }
 
-    /// The holder that this one is a member of.
+    /// Returns the group that this holder is a member of, if any.
     fn group(&self) -> Option<Self> {
         None
     }
 
+    /// Returns the holder's group, if any, followed by the holder itself.
     fn with_group(self) -> impl Iterator<Item = Self> {
         self.group().into_iter().chain([self])
     }
 }
 
-/// A group's share is as large as those of so many members.
+/// One member may use its group's quota divided by this number.
 const MEMBERS_PER_SHARE: usize = 4;
 
 impl Holder for AgentId {}
@@ -64,7 +70,8 @@ pub struct Shares<K: Holder>(Arc<Pool<K>>);
 
 struct Pool<K> {
     capacity: usize,
-    /// A fixed share for each holder, in place of the rule above.
+    /// A fixed quota for each holder. If set, it replaces the rule that depends on the free
+    /// capacity.
     each: Option<usize>,
     usage: Mutex<Usage<K>>,
     released: Notify,
@@ -73,19 +80,21 @@ struct Pool<K> {
 struct Usage<K> {
     by_holder: HashMap<K, usize>,
     by_rank: [usize; 3],
-    /// Only the first in a holder's line watches for room, which keeps their order and a release
-    /// cheap.
+    /// The wait queue of each holder. Only the first request in a queue checks for free capacity.
+    /// This preserves the order of requests and keeps releases cheap.
     lines: HashMap<K, Arc<Line>>,
 }
 
 #[derive(Default)]
 struct Line {
+    /// The request at the head of the queue holds this lock. The mutex is fair, so the others wait
+    /// in order.
     first: tokio::sync::Mutex<()>,
-    /// How many requests have got their share after waiting.
+    /// The number of requests that have received their permit after waiting in this queue.
     served: AtomicU64,
 }
 
-/// A part of the capacity, released on drop.
+/// A reserved part of the capacity, which is released on drop.
 pub struct Share<K: Holder> {
     pool: Arc<Pool<K>>,
     holder: K,
@@ -97,33 +106,40 @@ impl<K: Holder> Pool<K> {
         self.capacity.saturating_sub(usage.by_rank.iter().sum())
     }
 
-    /// True for a holder that is no member, or holds nothing yet.
+    /// Returns whether `amount` fits into a member's part of its group's quota. This is always true
+    /// for a holder that is not in a group or that has no permits yet.
     fn fits_member(&self, usage: &Usage<K>, holder: K, amount: usize) -> bool {
-        let part = self.each.unwrap_or(self.capacity / 2) / MEMBERS_PER_SHARE;
-        let own = holder
+        let member_quota = self.each.unwrap_or(self.capacity / 2) / MEMBERS_PER_SHARE;
+        let used = holder
             .group()
             .and_then(|_| usage.by_holder.get(&holder).copied())
             .unwrap_or(0);
-        own == 0 || own + amount <= part
+        used == 0 || used + amount <= member_quota
     }
 
+    /// Adds `amount` to the holder's usage if all limits allow it. Returns whether the amount was
+    /// added.
     fn add(&self, usage: &mut Usage<K>, holder: K, amount: usize) -> bool {
         if !self.fits_member(usage, holder, amount) {
             return false;
         }
 
-        let own = usage
+        let used_by_holder = usage
             .by_holder
             .get(&holder.group().unwrap_or(holder))
             .copied()
             .unwrap_or(0);
-        let of_rank = usage.by_rank[holder.rank()];
+        let used_by_rank = usage.by_rank[holder.rank()];
         let free = self.free(usage);
         let fits = match self.each {
-            Some(each) => amount <= free && (own == 0 || own + amount <= each),
-            None if of_rank == 0 => amount <= free,
+            Some(quota) => {
+                amount <= free && (used_by_holder == 0 || used_by_holder + amount <= quota)
+            }
+            None if used_by_rank == 0 => amount <= free,
             None => {
-                own + amount <= free.min((self.capacity >> holder.rank()).saturating_sub(of_rank))
+                let rank_capacity = self.capacity >> holder.rank();
+                let free_for_rank = rank_capacity.saturating_sub(used_by_rank);
+                used_by_holder + amount <= free.min(free_for_rank)
             }
         };
 
@@ -134,32 +150,39 @@ impl<K: Holder> Pool<K> {
     }
 }
 
-/// A place in a holder's line. The last to leave removes the line.
-struct InLine<'a, K: Holder>(&'a Pool<K>, K, Option<Arc<Line>>);
+/// A request's entry in a holder's wait queue. Dropping the last entry removes the queue.
+struct InLine<'a, K: Holder> {
+    pool: &'a Pool<K>,
+    holder: K,
+    /// This is `None` only while the entry is being dropped.
+    queue: Option<Arc<Line>>,
+}
 
 impl<'a, K: Holder> InLine<'a, K> {
     fn join(pool: &'a Pool<K>, usage: &mut Usage<K>, holder: K) -> Self {
-        Self(
+        let queue = usage.lines.entry(holder).or_default().clone();
+        Self {
             pool,
             holder,
-            Some(usage.lines.entry(holder).or_default().clone()),
-        )
+            queue: Some(queue),
+        }
     }
 
     async fn until_first(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        Some(self.2.as_ref()?.first.lock().await)
+        Some(self.queue.as_ref()?.first.lock().await)
     }
 }
 
 impl<K: Holder> Drop for InLine<'_, K> {
     fn drop(&mut self) {
-        let mut usage = self.0.usage.lock();
-        if self
-            .2
+        let mut usage = self.pool.usage.lock();
+        // The two references are this entry's and the map's.
+        let is_last = self
+            .queue
             .take()
-            .is_some_and(|line| Arc::strong_count(&line) == 2)
-        {
-            usage.lines.remove(&self.1);
+            .is_some_and(|queue| Arc::strong_count(&queue) == 2);
+        if is_last {
+            usage.lines.remove(&self.holder);
         }
     }
 }
@@ -176,13 +199,13 @@ impl<K: Holder> Shares<K> {
         Self::with(capacity, None)
     }
 
-    /// Gives every holder the same fixed share.
+    /// Creates a semaphore that gives every holder the same fixed quota.
     #[must_use]
-    pub fn fixed(each: usize, capacity: usize) -> Self {
-        Self::with(capacity, Some(each))
+    pub fn fixed(fixed_quota: usize, capacity: usize) -> Self {
+        Self::with(capacity, Some(fixed_quota))
     }
 
-    fn with(capacity: usize, each: Option<usize>) -> Self {
+    fn with(capacity: usize, fixed_quota: Option<usize>) -> Self {
         let usage = Mutex::new(Usage {
             by_holder: HashMap::new(),
             by_rank: [0; 3],
@@ -190,13 +213,13 @@ impl<K: Holder> Shares<K> {
         });
         Self(Arc::new(Pool {
             capacity,
-            each,
+            each: fixed_quota,
             usage,
             released: Notify::new(),
         }))
     }
 
-    /// An amount above the capacity counts as the whole capacity.
+    /// Acquires a permit without waiting. An amount above the capacity is reduced to the capacity.
     #[must_use]
     pub fn try_take(&self, holder: K, amount: usize) -> Option<Share<K>> {
         self.take_in(&mut self.0.usage.lock(), holder, amount)
@@ -211,90 +234,91 @@ impl<K: Holder> Shares<K> {
         })
     }
 
-    /// Waits for room, behind the holder's earlier calls.
+    /// Waits for a permit. The requests of one holder are served in order.
     pub async fn take(&self, holder: K, amount: usize) -> Share<K> {
-        let line = {
+        let entry = {
             let mut usage = self.0.usage.lock();
-            if !holder
+            let has_waiters = holder
                 .with_group()
-                .any(|holder| usage.lines.contains_key(&holder))
-                && let Some(share) = self.take_in(&mut usage, holder, amount)
-            {
-                return share;
+                .any(|holder| usage.lines.contains_key(&holder));
+            if !has_waiters && let Some(permit) = self.take_in(&mut usage, holder, amount) {
+                return permit;
             }
             InLine::join(&self.0, &mut usage, holder)
         };
 
-        // Boxed, since few calls wait and each caller's future would carry this.
-        Box::pin(self.wait(line, amount)).await
+        // Few calls have to wait. Boxing keeps the state for waiting out of every caller's future.
+        Box::pin(self.wait(entry, amount)).await
     }
 
-    /// Like [`Self::take`], but gives up once the holder's line has stood still for `timeout`. A
-    /// deadline for the whole wait would refuse the end of a burst on a slow machine, though all
-    /// before it passed.
+    /// Like [`Self::take`], but gives up if the holder's wait queue makes no progress for
+    /// `timeout`. A deadline for the total wait would reject the last requests of a burst on a slow
+    /// machine, even though the queue is still moving.
     pub async fn take_unless_stuck(
         &self,
         holder: K,
         amount: usize,
         timeout: Duration,
     ) -> Option<Share<K>> {
-        let served = || -> u64 {
+        let served_count = || -> u64 {
             let usage = self.0.usage.lock();
-            let lines = holder
+            let queues = holder
                 .with_group()
                 .filter_map(|holder| usage.lines.get(&holder));
-            lines.map(|line| line.served.load(Ordering::Relaxed)).sum()
+            queues
+                .map(|queue| queue.served.load(Ordering::Relaxed))
+                .sum()
         };
 
-        let mut taking = pin!(self.take(holder, amount));
+        let mut acquiring = pin!(self.take(holder, amount));
         loop {
-            let before = served();
-            match tokio::time::timeout(timeout, &mut taking).await {
-                Ok(share) => return Some(share),
-                Err(_) if served() == before => return None,
+            let served_before = served_count();
+            match tokio::time::timeout(timeout, &mut acquiring).await {
+                Ok(permit) => return Some(permit),
+                Err(_) if served_count() == served_before => return None,
                 Err(_) => {}
             }
         }
     }
 
-    /// A member first waits for room in their own part, and only then joins their group's line,
-    /// which they so never block.
-    async fn wait(&self, line: InLine<'_, K>, amount: usize) -> Share<K> {
-        let holder = line.1;
-        let _first = line.until_first().await;
-        let mut of_group = None;
+    /// Waits until the request is first in its queue and its amount fits. A member first waits for
+    /// capacity in its own part of the quota, and only then joins the group's queue. A member that
+    /// is at its own limit therefore does not block the rest of the group.
+    async fn wait(&self, own_entry: InLine<'_, K>, amount: usize) -> Share<K> {
+        let holder = own_entry.holder;
+        let _first = own_entry.until_first().await;
+        let mut group_entry = None;
         if let Some(group) = holder.group() {
             self.until(|usage| self.0.fits_member(usage, holder, amount).then_some(()))
                 .await;
-            of_group = Some(InLine::join(&self.0, &mut self.0.usage.lock(), group));
+            group_entry = Some(InLine::join(&self.0, &mut self.0.usage.lock(), group));
         }
 
-        let _first_of_group = match &of_group {
-            Some(line) => line.until_first().await,
+        let _first_in_group = match &group_entry {
+            Some(entry) => entry.until_first().await,
             None => None,
         };
-        let share = self
+        let permit = self
             .until(|usage| self.take_in(usage, holder, amount))
             .await;
 
-        for line in of_group
-            .iter()
-            .chain([&line])
-            .filter_map(|place| place.2.as_ref())
-        {
-            line.served.fetch_add(1, Ordering::Relaxed);
+        for entry in group_entry.iter().chain([&own_entry]) {
+            if let Some(queue) = &entry.queue {
+                queue.served.fetch_add(1, Ordering::Relaxed);
+            }
         }
 
-        share
+        permit
     }
 
+    /// Calls `attempt` after each release of a permit until it returns a value.
     async fn until<T>(&self, attempt: impl Fn(&mut Usage<K>) -> Option<T>) -> T {
         loop {
             let mut released = pin!(self.0.released.notified());
             released.as_mut().enable();
-            let done = attempt(&mut self.0.usage.lock());
-            if let Some(done) = done {
-                return done;
+            let result = attempt(&mut self.0.usage.lock());
+            if let Some(result) = result {
+                return result;
             }
             released.await;
         }
@@ -308,13 +332,14 @@ impl<K: Holder> Shares<K> {
 }
 
 impl<K: Holder> Share<K> {
-    /// Changes the amount. Returns false, and changes nothing, if the holder has no room for more.
+    /// Changes the reserved amount. Returns `false` and changes nothing if an increase would exceed
+    /// the holder's quota.
     pub fn resize(&mut self, amount: usize) -> bool {
         let amount = amount.min(self.pool.capacity);
         let mut usage = self.pool.usage.lock();
         release(&mut usage, self.holder, self.amount);
-        let fits = amount > self.amount && self.pool.add(&mut usage, self.holder, amount);
-        if !fits {
+        let has_grown = amount > self.amount && self.pool.add(&mut usage, self.holder, amount);
+        if !has_grown {
             hold(&mut usage, self.holder, amount.min(self.amount));
         }
 
@@ -323,9 +348,11 @@ impl<K: Holder> Share<K> {
             self.pool.released.notify_waiters();
         }
 
-        let is_done = fits || amount <= self.amount;
-        self.amount = if is_done { amount } else { self.amount };
-        is_done
+        let is_resized = has_grown || amount <= self.amount;
+        if is_resized {
+            self.amount = amount;
+        }
+        is_resized
     }
 }
 
@@ -339,8 +366,10 @@ fn hold<K: Holder>(usage: &mut Usage<K>, holder: K, amount: usize) {
 fn release<K: Holder>(usage: &mut Usage<K>, holder: K, amount: usize) {
     usage.by_rank[holder.rank()] -= amount;
     for holder in holder.with_group() {
-        let left = usage.by_holder.remove(&holder).unwrap_or(0) - amount;
-        usage.by_holder.extend((left > 0).then_some((holder, left)));
+        let remaining = usage.by_holder.remove(&holder).unwrap_or(0) - amount;
+        if remaining > 0 {
+            usage.by_holder.insert(holder, remaining);
+        }
     }
 }
 
@@ -348,9 +377,9 @@ impl<K: Holder> Drop for Share<K> {
     fn drop(&mut self) {
         let mut usage = self.pool.usage.lock();
         release(&mut usage, self.holder, self.amount);
-        let is_awaited = !usage.lines.is_empty();
+        let has_waiters = !usage.lines.is_empty();
         drop(usage);
-        if is_awaited {
+        if has_waiters {
             self.pool.released.notify_waiters();
         }
     }

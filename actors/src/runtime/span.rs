@@ -1,8 +1,9 @@
-//! The spans of requests, sockets and tasks, which put an id on each of their log lines.
+//! Lightweight logging spans, which add the id of the current request, socket or task to each log
+//! line.
 //!
-//! A span is only that id, and the log's writer reads it when there is a line. The spans of
-//! `tracing` are registered and formatted whether or not anything is logged, which adds about a
-//! tenth to the CPU of a chunk or a heartbeat.
+//! A span contains only the id, and the log writer reads the id when it writes a line. The spans of
+//! the `tracing` crate are not used, because they are registered and formatted even if nothing is
+//! logged. That adds about 10% to the CPU cost of a chunk or a heartbeat.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::trace_parent::TraceParent;
@@ -18,7 +19,7 @@ pub enum Span {
     None,
     /// A request and its caller's trace. The tasks that the request creates continue that trace.
     Request(RequestId, Option<TraceParent>),
-    /// A socket, with the id of its handshake.
+    /// A socket, identified by the request id of its handshake.
     Socket(RequestId),
     Task(TaskId),
 }
@@ -40,7 +41,7 @@ impl Span {
         }
     }
 
-    /// Unchanged without a trace.
+    /// Attaches a trace to the span. If `trace` is `None`, the span is returned unchanged.
     #[must_use]
     pub fn with_trace(self, trace: Option<TraceParent>) -> Self {
         match self {

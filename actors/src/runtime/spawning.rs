@@ -3,8 +3,8 @@
 use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
-/// Like `tokio::spawn`, but boxes the future. tokio's task is otherwise compiled anew for each
-/// caller.
+/// Like `tokio::spawn`, but boxes the future. Otherwise, tokio's task code would be compiled again
+/// for every caller.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let future: BoxFuture<'static, T> = Box::pin(future);
     tokio::spawn(future)

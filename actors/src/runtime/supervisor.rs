@@ -1,6 +1,7 @@
-//! The root supervisor of a node restarts crashed children. One that crashes too often stops the
-//! supervisor and the node, so that the process manager notices and restarts it. Below it, a
-//! [`DynamicSupervisor`] contains the crashes of its own children.
+//! Supervisors for actors. The root supervisor of a node restarts its children when they crash. If
+//! a child crashes too often, the supervisor stops the node, so that the process manager notices
+//! and restarts the process. Below the root, a [`DynamicSupervisor`] logs the crashes of
+//! short-lived actors and keeps those crashes from spreading.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,14 +14,15 @@ use super::inbox::Wake;
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
 
-/// An error crashes the actor.
+/// The result of an actor's callback. An error crashes the actor.
 pub type ActorResult<T = ()> = Result<T, ActorProcessingErr>;
 
 type Spawned = BoxFuture<'static, Result<ActorCell, SpawnErr>>;
 
-/// How to start or restart a child. Its state lives outside the actor and survives a crash.
+/// Describes how to start or restart a child. The child's state lives outside the actor, so it
+/// survives a crash.
 pub struct ChildSpec {
-    /// For logs and metrics.
+    /// The child's name in logs and metrics.
     name: &'static str,
     /// Spawns the child, linked to the given supervisor.
     start: Box<dyn Fn(ActorCell) -> Spawned + Send + Sync>,
@@ -43,9 +45,8 @@ impl ChildSpec {
     }
 }
 
-/// Crashes of one child within [`CRASH_WINDOW_MS`] after which the supervisor gives up.
+/// The supervisor gives up if one child crashes more often than this within [`CRASH_WINDOW_MS`].
 const CRASHES_MAX: usize = 10;
-/// See [`CRASHES_MAX`].
 const CRASH_WINDOW_MS: u64 = 60_000;
 
 pub struct Supervisor {
@@ -120,8 +121,8 @@ impl Actor for Supervisor {
     }
 }
 
-/// Supervises actors of one kind without restarting them: a crashed one is started again on its
-/// next use.
+/// Supervises actors of one kind without restarting them. A crashed actor is started again when it
+/// is next needed.
 pub struct DynamicSupervisor(Arc<DynamicSupervisorState>);
 
 struct DynamicSupervisorState {
@@ -134,8 +135,8 @@ struct DynamicSupervisorState {
 }
 
 impl DynamicSupervisor {
-    /// Does not start the actor; see [`Self::child`]. `kind` labels the children in logs and
-    /// metrics.
+    /// Creates the handle. The actor itself is started from [`Self::child`]. `kind` labels the
+    /// children in logs and metrics.
     #[must_use]
     pub fn new(name: &'static str, kind: &'static str, metrics: Arc<Metrics>) -> Self {
         Self(Arc::new(DynamicSupervisorState {
@@ -151,7 +152,7 @@ impl DynamicSupervisor {
         ChildSpec::new(self.0.name, || DynamicSupervisorActor, self.0.clone())
     }
 
-    /// The actor to link children to; `None` until it has started.
+    /// Returns the actor to link children to, or `None` if the actor has not started yet.
     #[must_use]
     pub fn supervisor(&self) -> Option<ActorCell> {
         self.0.cell.read().clone()

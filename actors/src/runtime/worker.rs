@@ -1,5 +1,5 @@
-//! Actors that only drain an inbox. Their state outlives them, so a crash loses only the current
-//! batch.
+//! A generic actor that does nothing but process the items in an inbox. Its state outlives the
+//! actor, so a crash loses only the items that were being processed.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::supervisor::{ActorResult, ChildSpec};
 
 /// State with an inbox that an actor drains.
 pub(crate) trait Worker: Send + Sync + 'static {
-    /// For logs and metrics.
+    /// The actor's name in logs and metrics.
     const NAME: &'static str;
 
     /// Attaches the actor to the inbox; see [`crate::runtime::inbox::Inbox::attach`].
@@ -25,9 +25,9 @@ pub(crate) trait Worker: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// The child spec of the actor that runs `worker`.
-pub(crate) fn child<W: Worker>(worker: &Arc<W>) -> ChildSpec {
-    ChildSpec::new(W::NAME, || WorkerActor(PhantomData), worker.clone())
+/// Returns the child spec of the actor that runs `processor`.
+pub(crate) fn child<W: Worker>(processor: &Arc<W>) -> ChildSpec {
+    ChildSpec::new(W::NAME, || WorkerActor(PhantomData), processor.clone())
 }
 
 struct WorkerActor<W>(PhantomData<W>);
@@ -37,13 +37,18 @@ impl<W: Worker> Actor for WorkerActor<W> {
     type State = Arc<W>;
     type Arguments = Arc<W>;
 
-    async fn pre_start(&self, myself: ActorRef<Wake>, worker: Arc<W>) -> ActorResult<Arc<W>> {
-        worker.attach(myself);
-        Ok(worker)
+    async fn pre_start(&self, myself: ActorRef<Wake>, processor: Arc<W>) -> ActorResult<Arc<W>> {
+        processor.attach(myself);
+        Ok(processor)
     }
 
-    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, worker: &mut Arc<W>) -> ActorResult {
-        worker.drain_inbox(&myself, wake).await;
+    async fn handle(
+        &self,
+        myself: ActorRef<Wake>,
+        wake: Wake,
+        processor: &mut Arc<W>,
+    ) -> ActorResult {
+        processor.drain_inbox(&myself, wake).await;
         Ok(())
     }
 }

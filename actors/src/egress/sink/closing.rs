@@ -1,4 +1,4 @@
-//! The ways in which a sink ends.
+//! Methods that close a connection, either with a WebSocket close frame or abruptly.
 
 use bytes::Bytes;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
@@ -6,7 +6,8 @@ use muster_protocol::wire::websocket::{CloseCode, encoder};
 use super::{Inner, Sink, State};
 
 impl Sink {
-    /// Closes the WebSocket: a close frame follows what is queued, and nothing follows it.
+    /// Closes the WebSocket. The close frame is sent after the queued data, and later writes are
+    /// rejected.
     pub fn close(&self, code: CloseCode, reason: &str) {
         self.close_locked(&mut self.inner.lock(), code, reason);
     }
@@ -29,7 +30,7 @@ impl Sink {
         self.close_with(&mut self.inner.lock(), encoder::close_as(number, reason));
     }
 
-    /// Answers the peer's close with its own code.
+    /// Replies to the client's close frame with the same close code.
     pub fn close_echo(&self, number: Option<u16>) {
         self.close_with(&mut self.inner.lock(), encoder::close_echo(number));
     }

@@ -1,4 +1,5 @@
-//! The actor of one record.
+//! The actor that applies commands to one negotiation, payment channel or team, one command at a
+//! time.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -20,7 +21,7 @@ pub(super) struct SessionActor<R>(pub PhantomData<fn() -> R>);
 
 pub(super) struct State<R: Rules> {
     life: RegistryGuard<R>,
-    /// Cached from the last read or write; another node may have changed it since.
+    /// The record as of the last read or write. Another node may have changed the record since.
     record: Option<R::Record>,
     /// Whether a command has arrived since the last tick.
     is_used: bool,
@@ -34,12 +35,12 @@ impl<R: Rules> Actor for SessionActor<R> {
     async fn pre_start(
         &self,
         myself: ActorRef<Wake>,
-        life: RegistryGuard<R>,
+        registration: RegistryGuard<R>,
     ) -> ActorResult<State<R>> {
-        life.inbox.attach(myself.clone());
+        registration.inbox.attach(myself.clone());
         myself.send_interval(Duration::from_millis(IDLE_MS), || Wake::Tick);
         Ok(State {
-            life,
+            life: registration,
             record: None,
             is_used: false,
         })
