@@ -1,19 +1,22 @@
-//! Amounts of money: integer micro-units, never floating point.
+//! Amounts of money. An amount is an integer number of micro-units, so it has no floating-point
+//! rounding errors.
 
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-/// A non-negative amount in millionths of the currency unit. Read from a decimal string or a JSON
-/// number with at most six fraction digits; always written as a decimal string.
+/// A non-negative amount in millionths of the currency unit. It is deserialized from a decimal
+/// string or a JSON number with at most six fraction digits, and is always serialized as a decimal
+/// string.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Amount(i64);
 
 const MICROS_PER_UNIT: i64 = 1_000_000;
 const FRACTION_DIGITS_MAX: usize = 6;
 
-/// The text is not an amount: negative, an exponent, more than six fraction digits, or too large.
+/// The text is not a valid amount. For example, it is negative or too large, or has an exponent or
+/// more than six fraction digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "an amount must be a non-negative decimal number such as 1020.50, with at most six decimal places \
@@ -24,7 +27,7 @@ pub struct InvalidAmount;
 impl Amount {
     pub const ZERO: Self = Self(0);
 
-    /// The difference, or zero if `other` is larger.
+    /// Returns the difference, or zero if `other` is larger.
     #[must_use]
     pub fn saturating_sub(self, other: Self) -> Self {
         Self((self.0 - other.0).max(0))
@@ -35,7 +38,7 @@ impl Amount {
         Self(self.0.saturating_add(other.0))
     }
 
-    /// From micro-units; `None` when negative.
+    /// Creates an amount from micro-units. Returns `None` if `micros` is negative.
     #[must_use]
     pub fn from_micros(micros: i64) -> Option<Self> {
         (micros >= 0).then_some(Self(micros))
@@ -46,33 +49,33 @@ impl Amount {
         self.0
     }
 
-    /// The mean, rounded down.
+    /// Returns the mean of the two amounts, rounded down.
     #[must_use]
     pub const fn mean(self, other: Self) -> Self {
         Self(self.0.midpoint(other.0))
     }
 
-    /// Saturates at the maximum amount.
+    /// Returns twice the amount, saturating at the maximum.
     #[must_use]
     pub const fn doubled(self) -> Self {
         Self(self.0.saturating_mul(2))
     }
 
-    /// Reads `12`, `12.5`, `0.000001`.
+    /// Parses a plain decimal number such as `12`, `12.5` or `0.000001`.
     ///
     /// # Errors
-    /// [`InvalidAmount`] for everything else, exponents and signs included.
+    /// Fails if the text has any other format, including an exponent or a sign.
     pub fn parse(text: &str) -> Result<Self, InvalidAmount> {
-        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+        let (units, fraction) = text.split_once('.').unwrap_or((text, "0"));
         let all_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-        if !all_digits(whole) || !all_digits(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
+        if !all_digits(units) || !all_digits(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
             return Err(InvalidAmount);
         }
 
-        let whole: i64 = whole.parse().map_err(|_| InvalidAmount)?;
+        let units: i64 = units.parse().map_err(|_| InvalidAmount)?;
         let padded = format!("{fraction:0<FRACTION_DIGITS_MAX$}");
         let fraction: i64 = padded.parse().map_err(|_| InvalidAmount)?;
-        whole
+        units
             .checked_mul(MICROS_PER_UNIT)
             .and_then(|micros| micros.checked_add(fraction))
             .map(Self)
@@ -82,13 +85,13 @@ impl Amount {
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let whole = self.0 / MICROS_PER_UNIT;
+        let units = self.0 / MICROS_PER_UNIT;
         let fraction = self.0 % MICROS_PER_UNIT;
         if fraction == 0 {
-            return write!(f, "{whole}");
+            return write!(f, "{units}");
         }
         let digits = format!("{fraction:06}");
-        write!(f, "{whole}.{}", digits.trim_end_matches('0'))
+        write!(f, "{units}.{}", digits.trim_end_matches('0'))
     }
 }
 
@@ -106,7 +109,7 @@ impl Serialize for Amount {
 
 impl<'de> Deserialize<'de> for Amount {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The raw text, so that a number never passes through a float.
+        // Parse the raw text, so that a JSON number is never rounded to a float.
         let raw = Box::<RawValue>::deserialize(deserializer)?;
         let text = raw.get();
         let inner = text

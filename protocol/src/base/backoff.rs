@@ -10,7 +10,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The delay after `retries` earlier ones.
+    /// Returns the delay before the next retry, given how many retries have already been made.
     #[must_use]
     pub fn delay_ms(self, retries: u32) -> u64 {
         self.first_ms
@@ -18,12 +18,13 @@ impl Backoff {
             .min(self.max_ms)
     }
 
-    /// The delay scaled to within `percent` by a random byte, so that those who fail together do
-    /// not retry together.
+    /// Returns the delay scaled by a percentage from the range `percent`, which `random_byte`
+    /// selects. The jitter keeps clients that failed together from retrying together.
     #[must_use]
-    pub fn jittered_ms(self, retries: u32, percent: RangeInclusive<u64>, chance: u8) -> u64 {
-        let (least, most) = percent.into_inner();
-        let per_mille = 10 * least + 10 * (most - least) * u64::from(chance) / u64::from(u8::MAX);
+    pub fn jittered_ms(self, retries: u32, percent: RangeInclusive<u64>, random_byte: u8) -> u64 {
+        let (min_percent, max_percent) = percent.into_inner();
+        let per_mille = 10 * min_percent
+            + 10 * (max_percent - min_percent) * u64::from(random_byte) / u64::from(u8::MAX);
         self.delay_ms(retries).saturating_mul(per_mille) / 1_000
     }
 }

@@ -1,5 +1,6 @@
-//! Decodes text as people save it: by its byte order mark, then its declared charset, then as
-//! UTF-8, and then as Windows-1252.
+//! Decodes text files whose encoding is uncertain. The encoding is taken from the byte order mark
+//! if there is one. Otherwise, the declared charset, UTF-8 and Windows-1252 are tried in that
+//! order.
 
 use std::borrow::Cow;
 
@@ -14,23 +15,24 @@ fn label(media_type: Option<&str>) -> Option<&str> {
     })
 }
 
-/// The encoding that the `charset` parameter of a media type names, if it is known.
+/// Returns the encoding named by the `charset` parameter of a media type, if that encoding is
+/// known.
 #[must_use]
 pub fn declared(media_type: Option<&str>) -> Option<&'static Encoding> {
     Encoding::for_label(label(media_type)?.as_bytes())
 }
 
-fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_whole: bool) -> bool {
+fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_complete: bool) -> bool {
     if encoding == UTF_8 {
         return std::str::from_utf8(bytes)
             .err()
-            .is_none_or(|error| !is_whole && error.error_len().is_none());
+            .is_none_or(|error| !is_complete && error.error_len().is_none());
     }
 
     let mut decoder = encoding.new_decoder_without_bom_handling();
     let mut discarded = [0_u8; 4_096];
     loop {
-        match decoder.decode_to_utf8_without_replacement(bytes, &mut discarded, is_whole) {
+        match decoder.decode_to_utf8_without_replacement(bytes, &mut discarded, is_complete) {
             (DecoderResult::InputEmpty, ..) => return true,
             (DecoderResult::Malformed(..), ..) => return false,
             (DecoderResult::OutputFull, read, _) => bytes = &bytes[read..],
@@ -38,29 +40,27 @@ fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_whole: bool) -> bo
     }
 }
 
-/// Finds the encoding of a text. Unless `is_whole`, the bytes are its beginning and may end within
-/// a character.
+/// Detects the encoding of a text. If `is_complete` is false, `bytes` is only the start of the text
+/// and may end in the middle of a character.
 ///
-/// Many programs declare ASCII or UTF-8 without looking at the content. So ASCII is ignored, as is
-/// any charset in which the bytes are invalid.
+/// Many programs declare ASCII or UTF-8 without looking at the content. A declaration of ASCII is
+/// therefore ignored, and so is any charset in which the bytes are invalid.
 #[must_use]
-pub fn detect(bytes: &[u8], media_type: Option<&str>, is_whole: bool) -> &'static Encoding {
+pub fn detect(bytes: &[u8], media_type: Option<&str>, is_complete: bool) -> &'static Encoding {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
         return encoding;
     }
 
     let is_ascii =
         label(media_type).is_some_and(|label| label.to_ascii_lowercase().ends_with("ascii"));
-    let mut candidates = declared(media_type)
-        .filter(|_| !is_ascii)
-        .into_iter()
-        .chain([UTF_8]);
+    let preferred = if is_ascii { None } else { declared(media_type) };
+    let mut candidates = preferred.into_iter().chain([UTF_8]);
     candidates
-        .find(|&encoding| is_valid(encoding, bytes, is_whole))
+        .find(|&encoding| is_valid(encoding, bytes, is_complete))
         .unwrap_or(WINDOWS_1252)
 }
 
-/// Decodes a whole text, and drops its byte order mark. `media_type` includes its parameters.
+/// Decodes a complete text and removes its byte order mark. `media_type` includes its parameters.
 #[must_use]
 pub fn decode<'a>(bytes: &'a [u8], media_type: Option<&str>) -> Cow<'a, str> {
     detect(bytes, media_type, true)
@@ -68,8 +68,8 @@ pub fn decode<'a>(bytes: &'a [u8], media_type: Option<&str>) -> Cow<'a, str> {
         .0
 }
 
-/// Drops the byte order mark that comes along when a file's content is pasted, or passed as an
-/// argument.
+/// Removes a leading byte order mark, which is often included when a file's content is pasted or
+/// passed as an argument.
 #[must_use]
 pub fn without_mark(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')

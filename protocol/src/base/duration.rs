@@ -1,8 +1,8 @@
-//! Reads durations as people type them in commands, filters and settings.
+//! Parses the durations that people type in commands, filters and settings.
 
 use jiff::{Span, SpanRelativeTo};
 
-/// Why a text is not a duration.
+/// The reason why a text is not a valid duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
     #[error(
@@ -36,8 +36,8 @@ fn has_thousands_comma(text: &str) -> bool {
     })
 }
 
-/// Reads a duration such as `90s`, `1h30m`, `2 days` or `PT15M`, in milliseconds. `2h ago` is
-/// negative.
+/// Parses a duration such as `90s`, `1h30m`, `2 days` or `PT15M` into milliseconds. A duration such
+/// as `2h ago` is negative.
 pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
     let first_unit = text
         .split(|letter: char| !letter.is_alphabetic())
@@ -58,7 +58,8 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
         text.insert(0, '0');
     }
 
-    // `jiff` reads fractions of hours, but not of days.
+    // `jiff` accepts fractions of hours but not of days, so days are parsed as hours and multiplied
+    // by 24.
     let (number, unit) =
         text.split_at(text.find(|letter: char| !is_in_number(letter)).unwrap_or(0));
     let (parsed, factor): (Result<Span, _>, i128) = match unit.trim() {
@@ -83,13 +84,13 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
         .to_duration(SpanRelativeTo::days_are_24_hours())
         .map_err(|_| InvalidDuration::Unknown)?;
     let nanos = length.as_nanos() * factor;
-    i64::try_from(nanos / 1_000_000)
-        .ok()
-        .filter(|_| nanos % 1_000_000 == 0)
-        .ok_or(InvalidDuration::Unknown)
+    if nanos % 1_000_000 != 0 {
+        return Err(InvalidDuration::Unknown);
+    }
+    i64::try_from(nanos / 1_000_000).map_err(|_| InvalidDuration::Unknown)
 }
 
-/// Like [`parse_ms`], but a number alone is seconds.
+/// Works like [`parse_ms`], but treats a number without a unit as seconds.
 pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
     let text = text.trim();
     if text.chars().all(is_in_number) {
@@ -99,8 +100,8 @@ pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
     }
 }
 
-/// How the commands of earlier releases read a duration, also an ambiguous one. Stored schedules
-/// and rules have it.
+/// Parses a duration as the commands of earlier releases did, accepting ambiguous texts too.
+/// Schedules and rules that those commands stored contain the values that this function returns.
 #[must_use]
 pub fn former_ms(text: &str) -> Option<i64> {
     let text = text.trim().to_lowercase();

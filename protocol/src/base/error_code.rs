@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 
 macro_rules! error_codes {
     ($($(#[$doc:meta])* $name:ident = $reason:literal, $rest:literal, $status:literal, $retryable:literal, $meaning:literal;)*) => {
-        /// A refusal with a stable name.
+        /// The stable, machine-readable name of an API error.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum ErrorCode {
             $(#[doc = $meaning] $(#[$doc])* $name,)*
@@ -17,19 +17,19 @@ macro_rules! error_codes {
             /// All codes, in the order of the table.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// The `reason` of a refused channel event.
+            /// Returns the `reason` field of an error reply on a Phoenix channel.
             #[must_use]
             pub const fn reason(self) -> &'static str {
                 match self { $(Self::$name => $reason,)* }
             }
 
-            /// The `code` in a REST answer's `errors`.
+            /// Returns the `code` field in the `errors` of a REST response.
             #[must_use]
             pub const fn rest_code(self) -> &'static str {
                 match self { $(Self::$name => $rest,)* }
             }
 
-            /// The HTTP status of a REST answer.
+            /// Returns the HTTP status of a REST response with this error.
             #[must_use]
             pub const fn http_status(self) -> u16 {
                 match self { $(Self::$name => $status,)* }
@@ -157,10 +157,12 @@ pub struct Refusal {
     pub details: Vec<(Cow<'static, str>, crate::base::json::Json)>,
 }
 
-/// A message that begins with one of these continues the name of its field.
+/// A message that starts with one of these verbs forms a sentence with the field's name, so it
+/// needs no colon.
 const VERBS: [&str; 5] = ["must ", "is ", "has ", "cannot ", "needs "];
 
-/// Puts a field's name before a message. Without backticks, a name such as `from` would read as an English word.
+/// Puts a field's name before a message. The name is in backticks, because a name such as `from`
+/// would otherwise read as an English word.
 #[must_use]
 pub fn with_field_name(field: &str, message: &str) -> String {
     let separator = if VERBS.iter().any(|verb| message.starts_with(verb)) {
@@ -193,7 +195,7 @@ impl Refusal {
         }
     }
 
-    /// With a message in place of the code's general meaning.
+    /// Creates an error with a specific message instead of the code's general description.
     #[must_use]
     pub fn saying(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
@@ -202,27 +204,24 @@ impl Refusal {
         }
     }
 
-    /// An invalid field. The message is the rest of a sentence about it (`must be …`), or a sentence of its own; the
-    /// field's name is put before it.
+    /// Creates an error about an invalid field. The field's name is put before the message, which
+    /// can be the rest of a sentence (`must be …`) or a full sentence.
     #[must_use]
     pub fn field(code: ErrorCode, field: &'static str, message: impl Into<String>) -> Self {
         Self::saying(code, message).named(field)
     }
 
-    /// Reports the field under the name the client used, in the message too.
+    /// Sets the name of the invalid field, and updates the message to match. This lets an error
+    /// name the field as the client spelled it.
     #[must_use]
     pub fn named(mut self, field: impl Into<Cow<'static, str>>) -> Self {
         let field = field.into();
-        let said = self.sentence();
-        let rest = |name: &str| after_field_name(said, name);
-        let message = match self
-            .field
-            .as_deref()
-            .and_then(rest)
-            .or_else(|| rest(&field))
-        {
+        let old_message = self.sentence();
+        let text_after = |name: &str| after_field_name(old_message, name);
+        let text_after_old_name = self.field.as_deref().and_then(text_after);
+        let message = match text_after_old_name.or_else(|| text_after(&field)) {
             Some(rest) => format!("`{field}`{rest}"),
-            None => with_field_name(&field, said),
+            None => with_field_name(&field, old_message),
         };
 
         self.field = Some(field);
@@ -230,7 +229,8 @@ impl Refusal {
         self
     }
 
-    /// Places the refused field below `path`, for a value that is part of a larger document.
+    /// Prefixes the invalid field's name with `path`. Use this when the validated value is part of
+    /// a larger document.
     #[must_use]
     pub fn below(self, path: &str) -> Self {
         let field = self
@@ -240,7 +240,7 @@ impl Refusal {
         self.named(field)
     }
 
-    /// A payload that is invalid as a whole.
+    /// Creates an `invalid_payload` error that is not about a particular field.
     #[must_use]
     pub fn invalid(message: impl Into<String>) -> Self {
         Self {
@@ -257,7 +257,8 @@ impl Refusal {
         }
     }
 
-    /// A task or hiring in the wrong state.
+    /// Creates an error for a resource, such as a task, whose current status does not allow the
+    /// request.
     #[must_use]
     pub fn wrong_status(code: ErrorCode, status: &'static str) -> Self {
         Self {
@@ -266,7 +267,7 @@ impl Refusal {
         }
     }
 
-    /// Adds a detail.
+    /// Adds an extra field to the error response.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: &(impl Serialize + ?Sized)) -> Self {
         self.details
@@ -274,19 +275,21 @@ impl Refusal {
         self
     }
 
-    /// Whether the refusal is about the request's content, rather than about its sender or its time.
+    /// Returns whether the error is caused by the request's content, rather than by who sent it or
+    /// when.
     #[must_use]
     pub const fn is_of_content(&self) -> bool {
         matches!(self.code.http_status(), 400 | 413 | 415 | 422)
     }
 
-    /// The message, or else what the code means.
+    /// Returns the message, or the code's general description if there is no message.
     #[must_use]
     pub fn sentence(&self) -> &str {
         self.message.as_deref().unwrap_or(self.code.meaning())
     }
 
-    /// The payload of a channel's error reply: `{"reason": …}` plus any details.
+    /// Returns the payload of an error reply on a Phoenix channel: `{"reason": …}` plus any
+    /// details.
     #[must_use]
     pub fn response(&self) -> crate::base::json::Json {
         #[derive(Serialize)]

@@ -1,12 +1,15 @@
-//! Shortens an error that a worker reports.
+//! Truncates the error that a worker reports for a failed task, so that it fits the size limit.
 
 use std::collections::BTreeMap;
 
 use super::json::{Fields, Json};
 use super::text::cut_middle;
 
-/// Shortens an error to `bytes_max`, since a worker whose error is refused cannot end its task. Its
-/// long fields lose their middle; one that is no string becomes one.
+/// Shortens an error to at most `bytes_max` bytes. Rejecting an oversized error instead would leave
+/// the worker unable to end its task.
+///
+/// Long fields are truncated in the middle. A long field that is not a string is first converted to
+/// one.
 #[must_use]
 pub fn fit_error(error: Json, bytes_max: usize) -> Json {
     if error.as_bytes().len() <= bytes_max {
@@ -25,7 +28,8 @@ pub fn fit_error(error: Json, bytes_max: usize) -> Json {
         fields.push(("details".into(), error));
     }
 
-    // Cut once to what could fit at best, so that the search below works on little text.
+    // No field can be longer than the whole error. Truncating to that length first keeps the loop
+    // below cheap.
     let mut chars_max = bytes_max;
     let mut fields: BTreeMap<_, _> = fields
         .into_iter()
@@ -40,11 +44,14 @@ pub fn fit_error(error: Json, bytes_max: usize) -> Json {
             .collect();
     }
 
-    let fitted = Some(Json::of(&fields)).filter(|_| chars_max > 0);
-    fitted.unwrap_or_else(|| Json::of(&serde_json::json!({ "type": "failed" })))
+    if chars_max == 0 {
+        return Json::of(&serde_json::json!({ "type": "failed" }));
+    }
+    Json::of(&fields)
 }
 
-/// An oversized error with more fields than this keeps them as text in `details`.
+/// If an oversized error has more fields than this, only `type` and `message` are retained, and the
+/// original error is stored in `details`.
 const ERROR_FIELDS_MAX: usize = 16;
 
 fn cut(value: Json, chars_max: usize) -> Json {

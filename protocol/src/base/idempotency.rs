@@ -1,5 +1,6 @@
-//! Idempotency keys: a request runs once however often it is sent. A pure state machine over a
-//! key's record.
+//! Idempotency keys, which make a request run only once even if it is sent several times. This
+//! module decides from a key's stored record whether to run a request or to replay its response. It
+//! does no I/O.
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -10,10 +11,10 @@ use super::time::Timestamp;
 
 /// How long a key is retained, in milliseconds: 24 hours.
 pub const KEPT_MS: i64 = 24 * 3_600_000;
-/// How long a running request holds its key, in milliseconds. No request takes this long, so
-/// afterwards its node is presumed dead and a retry runs.
+/// How long a running request locks its key, in milliseconds. No request takes this long, so
+/// afterwards the request's node is presumed dead and a retry may run.
 pub const LEASE_MS: i64 = 60_000;
-/// Takes the place of a stored response whose content was erased.
+/// The body that replaces a stored response after its content has been erased.
 pub const ERASED_BODY: &[u8] = b"";
 
 text_forms! {
@@ -24,7 +25,7 @@ text_forms! {
         Completed = "completed",
         /// The request was rejected, and a retry would be too.
         FailedFinal = "failed_final",
-        /// The request failed transiently: a retry runs again.
+        /// The request failed temporarily, so a retry runs again.
         FailedRetriable = "failed_retriable",
     }
 }
@@ -42,7 +43,7 @@ impl KeyState {
     }
 }
 
-/// A SHA-256 hash, of a key with its owner or of a request.
+/// A SHA-256 hash, either of a request or of a key together with its owner.
 pub type Hash = [u8; 32];
 
 /// Hashes the parts with length prefixes, so their boundaries are unambiguous.
@@ -56,7 +57,8 @@ pub fn hash(parts: &[&[u8]]) -> Hash {
     hash.finalize().into()
 }
 
-/// A hash that is short enough to be kept inside the record that a request creates or changes.
+/// Returns a 64-bit hash, which is short enough to store in the record that a request creates or
+/// changes.
 #[must_use]
 pub fn short_hash(parts: &[&[u8]]) -> u64 {
     u128::from_be_bytes(id_of(parts)) as u64
@@ -85,41 +87,40 @@ pub struct KeptAnswer {
 }
 
 impl KeptAnswer {
-    /// The state of this response's key. A request that lacked money or budget runs again, because
-    /// a step keeps its key in a retry after a top-up.
+    /// Returns the state that the key has after this response. A request that failed for lack of
+    /// money or budget may run again, because a handler's step reuses its key when the task is
+    /// retried after a top-up.
     #[must_use]
     pub fn state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];
-        let body = self
-            .body
-            .as_deref()
-            .filter(|_| codes.iter().any(|code| self.status == code.http_status()));
-        let response = body
-            .and_then(|body| serde_json::from_slice::<Value>(body).ok())
-            .unwrap_or_default();
-        match response.pointer("/errors/0/code") {
-            Some(found) if codes.iter().any(|code| found == code.rest_code()) => {
-                KeyState::FailedRetriable
-            }
-            _ => KeyState::of_status(self.status),
+        let may_lack_funds = codes.iter().any(|code| self.status == code.http_status());
+
+        if may_lack_funds
+            && let Some(body) = self.body.as_deref()
+            && let Ok(response) = serde_json::from_slice::<Value>(body)
+            && let Some(rest_code) = response.pointer("/errors/0/code")
+            && codes.iter().any(|code| rest_code == code.rest_code())
+        {
+            return KeyState::FailedRetriable;
         }
+        KeyState::of_status(self.status)
     }
 }
 
 /// How to handle a request with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyDecision {
-    /// Run the request; the key is now pending.
+    /// Run the request. The key is now pending.
     Run,
-    /// The request already ran: return this response.
+    /// The request has already run, so return this response.
     Replay(KeptAnswer),
 }
 
 /// Decides whether to run or replay a request, given its key's record.
 ///
 /// # Errors
-/// `idempotency_mismatch` if the key was used for another request; `idempotency_pending` if this
-/// one is running.
+/// Fails with `idempotency_mismatch` if the key was used for a different request, and with
+/// `idempotency_pending` if the same request is still running.
 pub fn begin(
     record: Option<&Record>,
     fingerprint: &Hash,
@@ -136,8 +137,8 @@ pub fn begin(
         (KeyState::Pending, _) if now < record.lease_until => {
             Err(ErrorCode::IdempotencyPending.into())
         }
-        (KeyState::Completed | KeyState::FailedFinal, Some(answer)) => {
-            Ok(KeyDecision::Replay(answer.clone()))
+        (KeyState::Completed | KeyState::FailedFinal, Some(response)) => {
+            Ok(KeyDecision::Replay(response.clone()))
         }
         _ => Ok(KeyDecision::Run),
     }

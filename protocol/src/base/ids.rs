@@ -1,5 +1,5 @@
-//! Identifiers. Records carry a UUIDv7 (sortable by creation, hence cheap to index); secrets are
-//! not ids.
+//! The id types of stored records. An id is normally a UUIDv7, which sorts by creation time and is
+//! therefore cheap to index. Ids are not secret.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::time::Timestamp;
 
-/// Random bytes a new id needs.
+/// The random bytes in a new id.
 pub type IdEntropy = [u8; 10];
 
 macro_rules! record_id {
@@ -21,19 +21,19 @@ macro_rules! record_id {
         pub struct $name(Uuid);
 
         impl $name {
-            /// A UUIDv7 from the time and randomness given.
+            /// Creates a UUIDv7 from the given time and random bytes.
             #[must_use]
             pub fn new(now: Timestamp, entropy: IdEntropy) -> Self {
                 Self(uuid::Builder::from_unix_timestamp_millis(now.unix_ms_unsigned(), &entropy).into_uuid())
             }
 
-            /// The 16 bytes, for a store column.
+            /// Returns the 16 bytes that are stored in a database column.
             #[must_use]
             pub fn as_bytes(&self) -> &[u8; 16] {
                 self.0.as_bytes()
             }
 
-            /// Reads what [`Self::as_bytes`] gave.
+            /// Creates an id from the result of [`Self::as_bytes`].
             #[must_use]
             pub const fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(Uuid::from_bytes(bytes))
@@ -73,7 +73,7 @@ macro_rules! record_id {
     };
 }
 
-/// Deserializes an id from a string; errors describe the expected format.
+/// A visitor that deserializes an id from a string. Its errors describe the expected format.
 struct IdText;
 
 impl Visitor<'_> for IdText {
@@ -121,16 +121,16 @@ record_id!(
     FileId
 );
 record_id!(
-    /// A hiring.
+    /// A request to hire an agent at its listed price.
     HiringId
 );
 record_id!(
-    /// An API key, user token or session: the handle by which it is listed and revoked, never the
-    /// secret itself.
+    /// An API key, user token or session. The id is used to list and revoke the credential, and is
+    /// not the secret itself.
     CredentialId
 );
 record_id!(
-    /// A message: from one agent to another, or about a task or a hiring.
+    /// A message from one agent to another, or a message about a task or a hiring.
     MessageId
 );
 record_id!(
@@ -138,7 +138,7 @@ record_id!(
     NegotiationId
 );
 record_id!(
-    /// What a negotiation has ended in.
+    /// The agreement that a successful negotiation produces.
     AgreementId
 );
 record_id!(
@@ -154,8 +154,8 @@ record_id!(
     WebhookId
 );
 record_id!(
-    /// An event on its way to a webhook. The id is the same for every try, so that the receiver can
-    /// recognise a repeat.
+    /// The delivery of one event to a webhook. The id is the same for every try, so that the
+    /// receiver can recognise a duplicate.
     DeliveryId
 );
 record_id!(
@@ -168,7 +168,8 @@ record_id!(
     TeamId
 );
 record_id!(
-    /// What a team keeps: a message, knowledge, an escalation, how a vote ended.
+    /// An entry in a team's history: a message, a piece of knowledge, an escalation or the result
+    /// of a vote.
     EntryId
 );
 record_id!(
@@ -176,7 +177,7 @@ record_id!(
     VoteId
 );
 record_id!(
-    /// An app of the realtime channels: its peers and channels are apart from those of every other.
+    /// An app. The realtime clients and channels of each app are isolated from those of other apps.
     AppId
 );
 record_id!(
@@ -196,7 +197,7 @@ impl EntryId {
     }
 }
 
-/// A UUIDv8 from the hash of an idempotency key.
+/// Builds a UUIDv8 from the hash of an idempotency key.
 fn uuid_of_request(hash: [u8; 32]) -> Uuid {
     let mut bytes = [0; 16];
     for (to, from) in bytes.iter_mut().zip(hash) {
@@ -206,7 +207,8 @@ fn uuid_of_request(hash: [u8; 32]) -> Uuid {
 }
 
 impl PaymentChannelId {
-    /// A deterministic id for a request with an idempotency key.
+    /// Derives the id from the hash of a request's idempotency key, so that a repeated request gets
+    /// the same id.
     #[must_use]
     pub fn of_request(hash: [u8; 32]) -> Self {
         Self(uuid_of_request(hash))
@@ -214,7 +216,8 @@ impl PaymentChannelId {
 }
 
 impl NegotiationId {
-    /// A deterministic id for a request with an idempotency key.
+    /// Derives the id from the hash of a request's idempotency key, so that a repeated request gets
+    /// the same id.
     #[must_use]
     pub fn of_request(hash: [u8; 32]) -> Self {
         Self(uuid_of_request(hash))

@@ -1,8 +1,9 @@
 //! JSON that is passed through unchanged, and the checks on untrusted JSON.
 //!
-//! Payloads stay validated raw text and never become a tree, so numbers keep their digits. Where a
-//! library needs a tree (MCP's structured results), that keeps numbers as text too. Only lone
-//! surrogates (to U+FFFD) and line breaks between tokens (to spaces) are replaced.
+//! A payload is validated and then stored as raw text. It is not parsed into a tree, so its numbers
+//! keep all their digits. Where a library needs a tree (for MCP's structured results), the tree
+//! also stores numbers as text. Only two things are changed: lone surrogates become U+FFFD, and
+//! line breaks between tokens become spaces.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -16,7 +17,8 @@ use super::amount::InvalidAmount;
 use super::error_code::{ErrorCode, Refusal, with_field_name};
 use super::whole_numbers::respelt;
 
-/// One valid JSON value as UTF-8 text. Cheap to clone; written into frames as it stands.
+/// One valid JSON value as UTF-8 text. It is cheap to clone, and is copied into outgoing frames
+/// unchanged.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Json(Bytes);
 
@@ -49,7 +51,8 @@ impl Json {
             return Self(Bytes::copy_from_slice(text.as_bytes()));
         }
 
-        // Valid JSON has its line breaks between tokens only.
+        // In valid JSON, line breaks can occur only between tokens, so replacing them changes no
+        // value.
         Self(
             without_lone_surrogates(text)
                 .into_owned()
@@ -80,18 +83,18 @@ impl Json {
 
     #[must_use]
     pub fn as_str(&self) -> &str {
-        // Every constructor takes UTF-8; the empty string could only show through a bug, and is no
-        // valid JSON.
+        // Every constructor takes UTF-8. If a bug broke that, the result would be an empty string,
+        // which cannot be mistaken for valid JSON.
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 
-    /// Reads the value into a type.
+    /// Deserializes the value into `T`.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         serde_json::from_slice(&self.0)
     }
 }
 
-/// Whether [`Json::from_raw`] has nothing to replace.
+/// Returns true if the text certainly contains nothing that [`Json::from_raw`] would replace.
 fn is_normal(text: &str) -> bool {
     memchr::memchr3(b'\\', b'\n', b'\r', text.as_bytes()).is_none()
 }
@@ -134,8 +137,8 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// For `#[serde(with = …)]` in formats that are not JSON: the text as bytes, checked when it is
-/// read.
+/// For `#[serde(with = …)]` in binary formats. It serializes the JSON text as bytes, and validates
+/// the text when deserializing.
 pub mod as_bytes {
     use serde::de::{Error, Visitor};
     use serde::{Deserializer, Serializer};
@@ -186,8 +189,8 @@ pub mod as_text {
     }
 }
 
-/// A text that may hold lone surrogate escapes (`"\ud800"`, which JavaScript writes for broken
-/// strings): each becomes U+FFFD instead of failing the message.
+/// A string that tolerates lone surrogate escapes, such as `"\ud800"`, which JavaScript writes for
+/// broken strings. Each one becomes U+FFFD instead of making the whole message invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LossyString(pub String);
 
@@ -205,8 +208,8 @@ impl<'de> Deserialize<'de> for LossyString {
                 Ok(LossyString(text.to_owned()))
             }
 
-            // serde_json hands strings read as bytes over with lone surrogates in their three-byte
-            // form.
+            // When a string is deserialized as bytes, serde_json passes lone surrogates through in
+            // their three-byte encoding.
             fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<LossyString, E> {
                 Ok(LossyString(replace_surrogates(bytes)))
             }
@@ -233,8 +236,8 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
                 let (valid, broken) = rest.split_at(error.valid_up_to());
                 out.push_str(std::str::from_utf8(valid).unwrap_or_default());
                 out.push(char::REPLACEMENT_CHARACTER);
-                let surrogate = broken.len() >= 3 && broken[0] == 0xED && broken[1] >= 0xA0;
-                let skip = if surrogate {
+                let is_surrogate = broken.len() >= 3 && broken[0] == 0xED && broken[1] >= 0xA0;
+                let skip = if is_surrogate {
                     3
                 } else {
                     error.error_len().unwrap_or(broken.len())
@@ -247,10 +250,11 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
     out
 }
 
-/// Whether objects and arrays nest deeper than `depth_max`. Meaningful only for JSON-like text.
+/// Returns whether objects and arrays are nested more than `depth_max` levels deep. The text is not
+/// validated.
 #[must_use]
 pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
-    // Nesting costs at least one opening bracket per level: most messages end here.
+    // Each level needs an opening bracket, so counting the brackets is enough for most messages.
     if text.len() <= depth_max
         || memchr::memchr2_iter(b'{', b'[', text)
             .nth(depth_max)
@@ -317,7 +321,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
 /// Keys that cause prototype pollution when JavaScript clients merge objects.
 const POISONED_KEYS: [&str; 3] = ["__proto__", "constructor", "prototype"];
 
-/// Whether an object anywhere in the value has a key that must not reach an object merge.
+/// Returns whether any object in the value has a key that could cause prototype pollution.
 #[must_use]
 pub fn has_poisoned_key(value: &Json) -> bool {
     fn poisoned(raw: &RawValue) -> bool {
@@ -339,27 +343,29 @@ pub fn has_poisoned_key(value: &Json) -> bool {
 /// positionally.
 ///
 /// # Errors
-/// `invalid_payload` with the field and its expected form (never its value, which may be a
-/// misplaced secret); `invalid_amount`.
+/// Fails with `invalid_payload` or `invalid_amount`. The error names the field and its expected
+/// format. It never repeats the value, which could be a misplaced secret.
 pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
-    let mut read = None;
+    let mut parsed = None;
     let text = read_respelling(text, &mut |text| {
-        read = Some(serde_json::from_str(text)?);
+        parsed = Some(serde_json::from_str(text)?);
         Ok(())
     })?;
-    match read {
-        Some(read) => Ok(read),
+
+    match parsed {
+        Some(value) => Ok(value),
         // Parse again, tracking the path to the error.
         None => serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(&text))
             .map_err(|error| misfit(&error)),
     }
 }
 
-/// Gives `read` the object, and again with each whole number that it refuses respelt. Returns the
-/// last spelling.
+/// Calls `parse` on the text. If `parse` rejects an integer that is written as a float, such as
+/// `5.0`, that number is rewritten as an integer and `parse` is called again. Returns the last
+/// version of the text.
 fn read_respelling<'a>(
     text: &'a str,
-    read: &mut dyn FnMut(&str) -> serde_json::Result<()>,
+    parse: &mut dyn FnMut(&str) -> serde_json::Result<()>,
 ) -> Result<Cow<'a, str>, Refusal> {
     if !text.trim_start().starts_with('{') {
         return Err(Refusal::invalid("expected an object"));
@@ -367,26 +373,29 @@ fn read_respelling<'a>(
 
     let mut text = Cow::Borrowed(text);
     for _ in 0..(REREAD_BYTES_MAX / text.len()).clamp(REREADS_MIN, REREADS_MAX) {
-        match read(&text).map_err(|error| respelt(&text, &error)) {
+        match parse(&text).map_err(|error| respelt(&text, &error)) {
             Ok(()) => return Ok(text),
-            Err(Some(other)) => text = other.into(),
+            Err(Some(rewritten)) => text = rewritten.into(),
             Err(None) => break,
         }
     }
 
-    // Name no field for a syntax error: the error may be inside an unknown field.
+    // A syntax error is reported without a field name, because the error may be inside an unknown
+    // field.
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
         return Err(Refusal::invalid("not valid JSON"));
     }
     Ok(text)
 }
 
-/// Each whole number with a point costs another parse; these bound the work for one request.
+/// Each integer that is written as a float costs another parse. These constants bound that work for
+/// one request.
 const REREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
 const REREADS_MIN: usize = 8;
 const REREADS_MAX: usize = 512;
 
-/// Replaces the names of Rust's types in what a deserializer expected.
+/// Translates the Rust type name in a deserializer's "expected …" message into words that a client
+/// understands.
 #[must_use]
 pub fn in_plain_words(expected: &str) -> &str {
     match expected {
@@ -400,11 +409,13 @@ pub fn in_plain_words(expected: &str) -> &str {
     }
 }
 
+/// Converts a deserialization error into an API error that names the field, but never repeats the
+/// submitted value.
 fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
-    let said = error.inner().to_string();
-    let said = said
+    let serde_message = error.inner().to_string();
+    let serde_message = serde_message
         .rsplit_once(" at line ")
-        .map_or(said.as_str(), |(before, _)| before);
+        .map_or(serde_message.as_str(), |(before, _)| before);
     let mut path: Vec<String> = error
         .path()
         .iter()
@@ -412,22 +423,24 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
         .filter(|part| part != "?")
         .collect();
 
-    let (code, message) = if let Some(field) = said.strip_prefix("missing field `") {
+    let (code, message) = if let Some(field) = serde_message.strip_prefix("missing field `") {
         path.push(field.trim_end_matches('`').to_owned());
         (ErrorCode::InvalidPayload, "is missing".to_owned())
-    } else if said.starts_with("unknown field") {
+    } else if serde_message.starts_with("unknown field") {
         path.pop();
         (ErrorCode::InvalidPayload, "has an unknown field".to_owned())
-    } else if said == InvalidAmount.to_string() {
-        (ErrorCode::InvalidAmount, said.to_owned())
-    } else if let Some((_, wanted)) = said.rsplit_once(", expected ") {
+    } else if serde_message == InvalidAmount.to_string() {
+        (ErrorCode::InvalidAmount, serde_message.to_owned())
+    } else if let Some((_, expected_type)) = serde_message.rsplit_once(", expected ") {
         (
             ErrorCode::InvalidPayload,
-            format!("expected {}", in_plain_words(wanted)),
+            format!("expected {}", in_plain_words(expected_type)),
         )
-    } else if said.starts_with("expected ") || said.starts_with("duplicate field") {
-        // A wrong type in place of a name, or a duplicate field. Neither message echoes the input.
-        (ErrorCode::InvalidPayload, said.to_owned())
+    } else if serde_message.starts_with("expected ") || serde_message.starts_with("duplicate field")
+    {
+        // The error is a duplicate field, or a wrong type where a name was expected. Neither
+        // message repeats the input.
+        (ErrorCode::InvalidPayload, serde_message.to_owned())
     } else {
         (
             ErrorCode::InvalidPayload,
@@ -451,56 +464,57 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
     }
 }
 
-/// Whether a lone surrogate escape is in JSON text.
+/// Returns whether the JSON text contains a lone surrogate escape.
 #[must_use]
 pub fn has_lone_surrogates(text: &str) -> bool {
     matches!(without_lone_surrogates(text), Cow::Owned(clean) if clean != text)
 }
 
-/// Replaces lone surrogate escapes (`\\ud800`) in JSON text by `\\ufffd`, for readers that refuse
-/// them.
+/// Replaces lone surrogate escapes (`\\ud800`) in JSON text with `\\ufffd`, because some parsers
+/// reject them.
 #[must_use]
 pub fn without_lone_surrogates(text: &str) -> Cow<'_, str> {
     if !text.contains("\\ud") && !text.contains("\\uD") {
         return Cow::Borrowed(text);
     }
 
-    let unit = |at: usize| -> Option<u32> {
-        let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
+    let code_unit_at = |offset: usize| -> Option<u32> {
+        let digits = text.get(offset..offset + 6)?.strip_prefix("\\u")?;
         u32::from_str_radix(digits, 16).ok()
     };
     let mut out = String::with_capacity(text.len());
-    let mut at = 0;
-    let mut copied = 0;
+    let mut offset = 0;
+    let mut copied_until = 0;
 
-    while let Some(next) = text[at..].find('\\') {
-        at += next;
-        match unit(at) {
-            Some(0xD800..0xDC00) if matches!(unit(at + 6), Some(0xDC00..0xE000)) => at += 12,
+    while let Some(next) = text[offset..].find('\\') {
+        offset += next;
+        match code_unit_at(offset) {
+            Some(0xD800..0xDC00) if matches!(code_unit_at(offset + 6), Some(0xDC00..0xE000)) => {
+                offset += 12
+            }
             Some(0xD800..0xE000) => {
-                out.push_str(&text[copied..at]);
+                out.push_str(&text[copied_until..offset]);
                 out.push_str("\\ufffd");
-                at += 6;
-                copied = at;
+                offset += 6;
+                copied_until = offset;
             }
             // An escape is a backslash and one more character; both are ASCII in valid JSON.
-            _ => at = (at + 2).min(text.len()),
+            _ => offset = (offset + 2).min(text.len()),
         }
 
-        while !text.is_char_boundary(at) {
-            at += 1;
+        while !text.is_char_boundary(offset) {
+            offset += 1;
         }
     }
 
-    out.push_str(&text[copied..]);
+    out.push_str(&text[copied_until..]);
     Cow::Owned(out)
 }
 
 /// Appends `text` as a JSON string, quotes included.
 pub fn write_string(out: &mut Vec<u8>, text: &str) {
-    // Writing a str into a Vec cannot fail: neither the writer nor the serializer has an error to
-    // give.
-    let _infallible = serde_json::to_writer(out, text);
+    // Writing a string into a `Vec` cannot fail.
+    let _ = serde_json::to_writer(out, text);
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
-//! Shows JSON to people. It works on the text, which keeps digits and the order of fields, and
-//! which may be cut short.
+//! Formats JSON for people to read. The functions work on the text instead of a parsed tree. This
+//! preserves the digits of numbers and the order of fields, and also works for truncated JSON.
 
-/// Deeper levels are not indented further, or the output could be many times the input.
+/// Deeper levels are not indented further, because the output could otherwise be many times larger
+/// than the input.
 const INDENTS_MAX: usize = 12;
-/// The fields that usually hold what a person has written.
+/// The fields that usually contain text written by a person.
 const TEXT_FIELDS: [&str; 6] = ["text", "prompt", "message", "content", "query", "question"];
 
-/// Strings with their quotes, punctuation, and the runs of other characters.
+/// Splits JSON text into tokens: quoted strings, punctuation marks, and runs of other characters.
 fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         text = text.trim_start();
@@ -30,7 +31,7 @@ fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// A string's value, as far as it is there.
+/// Decodes a string token. If the token is truncated, returns the part that can be decoded.
 fn unquoted(token: &str) -> Option<String> {
     /// A surrogate pair, which is the longest escape.
     const ESCAPE_BYTES: usize = 12;
@@ -40,51 +41,54 @@ fn unquoted(token: &str) -> Option<String> {
     ends.find_map(|end| serde_json::from_str(&format!("{}\"", token.get(..end)?)).ok())
 }
 
-/// One value on each line, and no escapes for letters.
+/// Pretty-prints JSON with one value on each line, and replaces `\u` escapes with the characters
+/// themselves.
 #[must_use]
 pub fn indented(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut depth = 0_usize;
     let mut previous = "";
     for token in tokens(text) {
-        let has_opened = matches!(previous, "{" | "[");
-        let closes = matches!(token, "}" | "]");
-        depth = (depth + usize::from(has_opened)).saturating_sub(closes.into());
-        if previous == "," || has_opened != closes {
+        let follows_opening_bracket = matches!(previous, "{" | "[");
+        let is_closing_bracket = matches!(token, "}" | "]");
+        depth = (depth + usize::from(follows_opening_bracket))
+            .saturating_sub(is_closing_bracket.into());
+        if previous == "," || follows_opening_bracket != is_closing_bracket {
             out.push('\n');
             out.push_str(&"  ".repeat(depth.min(INDENTS_MAX)));
         } else if previous == ":" {
             out.push(' ');
         }
 
-        let plain = token
+        let unescaped = token
             .contains("\\u")
             .then(|| serde_json::to_string(&serde_json::from_str::<String>(token).ok()?).ok());
-        out.push_str(plain.flatten().as_deref().unwrap_or(token));
+        out.push_str(unescaped.flatten().as_deref().unwrap_or(token));
         previous = token;
     }
 
     out
 }
 
-/// The beginning of what a document says, on one line. Empty if it says nothing.
+/// Returns a one-line preview of a JSON document, preferring a field that contains human-written
+/// text. The preview is empty for `null` and `{}`.
 #[must_use]
 pub fn first_words(text: &str, chars_max: usize) -> String {
     let tokens: Vec<&str> = tokens(text).collect();
-    let written = |field: &[&str]| {
+    let text_field_value = |field: &[&str]| {
         let is_text = field[1] == ":" && TEXT_FIELDS.contains(&field[0].trim_matches('"'));
         unquoted(field[2]).filter(|value| is_text && !value.trim().is_empty())
     };
-    let shown = match tokens[..] {
+    let preview = match tokens[..] {
         ["null"] | ["{", "}"] => String::new(),
         [only] => unquoted(only).unwrap_or_else(|| only.into()),
         _ => tokens
             .windows(3)
-            .find_map(written)
+            .find_map(text_field_value)
             .unwrap_or_else(|| indented(text)),
     };
 
-    let mut line = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut line = preview.split_whitespace().collect::<Vec<_>>().join(" ");
     if let Some((end, _)) = line.char_indices().nth(chars_max) {
         line.replace_range(end.., "…");
     }

@@ -1,5 +1,5 @@
 //! Building blocks for the rest of the crate: ids, time, amounts, JSON, request validation, error
-//! codes and idempotency. Depends on no other folder.
+//! codes and idempotency. This module depends on no other module of the crate.
 
 pub mod amount;
 pub mod backoff;

@@ -6,10 +6,11 @@ use smol_str::SmolStr;
 /// Identifies a node's process. A restarted node has a new key with a higher incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeKey {
-    /// Stable across restarts.
+    /// The node's name, which stays the same across restarts.
     pub name: SmolStr,
-    /// The process's start time in Unix milliseconds. Lower than its predecessor's if the clock was
-    /// set back; `protocol/src/cluster/membership.rs` decides when such a process is admitted.
+    /// The process's start time in Unix milliseconds. It can be lower than that of the previous
+    /// process if the clock was set back. `protocol/src/cluster/membership.rs` decides when such a
+    /// process may join.
     pub incarnation: u64,
 }
 
@@ -19,12 +20,12 @@ impl std::fmt::Display for NodeKey {
     }
 }
 
-/// Whether this is a valid node or cluster name: letters, digits, `.`, `-` and `_`, which are safe
-/// in log lines, certificates and channel names.
+/// Returns whether this is a valid node or cluster name. Only letters, digits, `.`, `-` and `_` are
+/// allowed, because they are safe in log lines, certificates and channel names.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-    !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.bytes().all(fits)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+    !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.bytes().all(is_allowed)
 }
 
 /// Maximum length of a node or cluster name.

@@ -1,4 +1,4 @@
-//! For `#[serde(with = …)]`: bytes as bytes, not as a list of numbers.
+//! For `#[serde(with = …)]`. Serializes a `Vec<u8>` as a byte string instead of a list of numbers.
 
 use serde::de::{Error, Visitor};
 use serde::{Deserializer, Serializer};

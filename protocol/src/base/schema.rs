@@ -71,7 +71,7 @@ impl PartialSchema for Json {
 
 impl ToSchema for Json {}
 
-/// A time series value: a count, an amount or null.
+/// Returns the schema of a value in a time series, which is a count, an amount or null.
 pub fn value_of_a_point() -> RefOr<Schema> {
     let types = [Type::Number, Type::String, Type::Null];
     ObjectBuilder::new()

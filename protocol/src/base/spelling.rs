@@ -1,17 +1,18 @@
 //! Recognises misnamed parameters and fields: other spellings, typos, and the names that other APIs
 //! use.
 //!
-//! An unambiguous alias in a query is accepted (`?per_page=` can mean only one thing). A typo is
-//! refused and never guessed at (`prize` may be another system's field). Bodies are read under
-//! their documented names only, because an idempotent repeat is compared byte for byte.
+//! An unambiguous alias in a query is accepted, because `?per_page=` can mean only one thing. A
+//! typo is rejected and never corrected automatically, because `prize` may be another system's
+//! field. In a request body, only the documented names are accepted, because a request that is
+//! repeated with an idempotency key is compared byte for byte.
 
-/// Typo tolerance: (minimum length of the name, letters that may differ).
+/// How many typos a name may contain, as pairs of (minimum name length, maximum edit distance).
 const TYPO_TOLERANCE: [(usize, usize); 2] = [(9, 2), (5, 1)];
 
 /// Longer names are not compared.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Our names, each with its equivalents in other APIs.
+/// Muster's field names, each with the equivalent names in other APIs.
 const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
     ("base_price", &["price"]),
     ("capability", &["skill", "skills"]),
@@ -148,8 +149,8 @@ const CRITICAL_FIELDS: &[&str] = &[
     "visible_to",
 ];
 
-/// Pagination parameters of other APIs, with the values that mean the first page (counted from 0 or
-/// 1).
+/// The pagination parameters of other APIs. Each group starts with the highest value that still
+/// means the first page.
 const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
     (
         "1",
@@ -171,7 +172,7 @@ const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
 pub struct Suggestion<'a> {
     /// The canonical name.
     pub name: &'a str,
-    /// How the name was found.
+    /// How the client's name resembles the canonical name.
     pub by: Likeness,
 }
 
@@ -186,15 +187,20 @@ pub enum Likeness {
     Typo,
 }
 
-/// Whether a pagination parameter asks for a page after the first; `None` for other parameters.
+/// Returns whether a pagination parameter requests a page after the first. Returns `None` for other
+/// parameters.
 #[must_use]
 pub fn asks_for_later_page(written: &str, value: &str) -> Option<bool> {
     let name = letters(written);
-    let (first, _) = PAGINATION_PARAMS
+    let (first_page, _) = PAGINATION_PARAMS
         .iter()
         .find(|(_, names)| names.contains(&name.as_str()))?;
     let number = value.trim_start_matches('0');
-    Some(!number.is_empty() && number != *first && number.bytes().all(|byte| byte.is_ascii_digit()))
+    Some(
+        !number.is_empty()
+            && number != *first_page
+            && number.bytes().all(|byte| byte.is_ascii_digit()),
+    )
 }
 
 /// Normalises to lowercase letters and digits, so `maxPrice`, `max-price` and `max_price[]` are
@@ -206,22 +212,23 @@ fn letters(name: &str) -> String {
         .collect()
 }
 
-/// The singular form.
-fn singular(letters: &str) -> String {
-    match (letters.strip_suffix("ies"), letters.strip_suffix('s')) {
+/// Returns the singular of a normalised name.
+fn singular(normalized: &str) -> String {
+    match (normalized.strip_suffix("ies"), normalized.strip_suffix('s')) {
         (Some(stem), _) => format!("{stem}y"),
         (None, Some(stem)) if !stem.ends_with(['s', 'u']) => stem.to_owned(),
-        _ => letters.to_owned(),
+        _ => normalized.to_owned(),
     }
 }
 
-/// Like [`meant`] for a body, where a foreign alias may really be another system's field.
+/// Works like [`meant`], but for a request body. There, an alias may really be another system's
+/// field, so aliases are reported only for [`CRITICAL_FIELDS`].
 #[must_use]
 pub fn meant_in_body<'a>(
     written: &str,
-    known: impl Iterator<Item = &'a str> + Clone,
+    known_names: impl Iterator<Item = &'a str> + Clone,
 ) -> Option<Suggestion<'a>> {
-    let found = meant(written, known)?;
+    let found = meant(written, known_names)?;
     (found.by != Likeness::OtherWord || CRITICAL_FIELDS.contains(&found.name)).then_some(found)
 }
 
@@ -243,39 +250,51 @@ pub fn edits(written: &str, word: &str) -> usize {
     strsim::osa_distance(written, word)
 }
 
-/// The known name that `written` probably means, if any.
+/// Returns the known name that the client probably meant by `written`, if there is one.
 #[must_use]
 pub fn meant<'a>(
     written: &str,
-    known: impl Iterator<Item = &'a str> + Clone,
+    known_names: impl Iterator<Item = &'a str> + Clone,
 ) -> Option<Suggestion<'a>> {
     if written.len() > NAME_BYTES_MAX {
         return None;
     }
 
     let written = letters(written);
-    let found = |by| move |name: &'a str| Suggestion { name, by };
-    let spelt = |name: &&str| singular(&letters(name)) == singular(&written);
-    let called = |name: &&str| {
-        let others = FOREIGN_ALIASES.iter().find(|(here, _)| here == name);
-        others.is_some_and(|(_, others)| others.contains(&written.as_str()))
+    let is_other_spelling = |name: &&str| singular(&letters(name)) == singular(&written);
+    let is_alias = |name: &&str| {
+        let entry = FOREIGN_ALIASES
+            .iter()
+            .find(|(canonical, _)| canonical == name);
+        entry.is_some_and(|(_, aliases)| aliases.contains(&written.as_str()))
     };
-
-    let slipped = |name: &&str| {
+    let is_typo = |name: &&str| {
         let name = letters(name);
         let length = name.chars().count().max(written.chars().count());
-        let most = TYPO_TOLERANCE
+        let max_distance = TYPO_TOLERANCE
             .iter()
-            .find(|(letters, _)| length >= *letters)
-            .map_or(0, |(_, slips)| *slips);
-        most > 0 && strsim::osa_distance(&name, &written) <= most
+            .find(|(min_length, _)| length >= *min_length)
+            .map_or(0, |(_, distance)| *distance);
+        max_distance > 0 && strsim::osa_distance(&name, &written) <= max_distance
     };
 
-    let spelling = known.clone().find(spelt).map(found(Likeness::Spelling));
-    let other_word = || known.clone().find(called).map(found(Likeness::OtherWord));
-    spelling
-        .or_else(other_word)
-        .or_else(|| known.clone().find(slipped).map(found(Likeness::Typo)))
+    if let Some(name) = known_names.clone().find(is_other_spelling) {
+        return Some(Suggestion {
+            name,
+            by: Likeness::Spelling,
+        });
+    }
+    if let Some(name) = known_names.clone().find(is_alias) {
+        return Some(Suggestion {
+            name,
+            by: Likeness::OtherWord,
+        });
+    }
+    let name = known_names.clone().find(is_typo)?;
+    Some(Suggestion {
+        name,
+        by: Likeness::Typo,
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Finds the records that a stored response is about, so that it can be erased with any of them.
+//! Finds the ids of the records that a stored HTTP response refers to. Responses are stored for
+//! idempotency keys, and must be erased when any record that they refer to is erased.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,8 +9,8 @@ use uuid::Uuid;
 
 use super::ids::TaskId;
 
-/// Fields that hold no records. Any other is searched, so that a new kind of response is erased
-/// rather than missed.
+/// Fields that contain user data instead of Muster's records. Every other field is searched for
+/// ids, so that a new kind of response is erased by default.
 const DOCUMENTS: [&str; 12] = [
     "meta",
     "input",
@@ -25,9 +26,11 @@ const DOCUMENTS: [&str; 12] = [
     "questions",
 ];
 const DEPTH_MAX: usize = 6;
-/// More than the largest batch of messages names.
+/// The maximum number of ids to collect. It exceeds the number of ids in the largest batch of
+/// messages.
 const IDS_MAX: usize = 4_096;
 
+/// The records that a request and its response refer to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subjects {
     pub ids: BTreeSet<[u8; 16]>,
@@ -43,20 +46,24 @@ impl Subjects {
         subjects
     }
 
+    /// Collects the ids of the caller, the ids in the request's path and the ids in the response's
+    /// body.
     #[must_use]
     pub fn of(caller: Option<[u8; 16]>, path: &str, is_success: bool, body: &[u8]) -> Self {
         let mut subjects = Self::of_body(body);
         subjects.ids.extend(caller);
-        path.split('/').for_each(|segment| subjects.add(segment));
-        let task = path
-            .split('/')
-            .skip_while(|segment| *segment != "tasks")
-            .nth(1);
-
-        Self {
-            task: task.and_then(|id| id.parse().ok()).filter(|_| is_success),
-            ..subjects
+        for segment in path.split('/') {
+            subjects.add(segment);
         }
+
+        if is_success {
+            let task_segment = path
+                .split('/')
+                .skip_while(|segment| *segment != "tasks")
+                .nth(1);
+            subjects.task = task_segment.and_then(|id| id.parse().ok());
+        }
+        subjects
     }
 
     fn add(&mut self, text: &str) {
@@ -92,7 +99,7 @@ impl Subjects {
     }
 }
 
-/// Every id anywhere in a text.
+/// Returns every hyphenated UUID that occurs anywhere in the text.
 pub fn ids_in(text: &[u8]) -> impl Iterator<Item = [u8; 16]> {
     let candidates = text
         .windows(uuid::fmt::Hyphenated::LENGTH)

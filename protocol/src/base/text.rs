@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 const GAP: &str = " […] ";
 
-/// Cuts text to `chars_max` characters by leaving out its middle: a traceback says where it began
-/// on its first lines, and why on its last.
+/// Truncates text to `chars_max` characters by removing its middle. Both ends are retained, because
+/// a traceback has its origin in the first lines and its cause in the last.
 #[must_use]
 pub fn cut_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
     let chars = text.chars().count();
@@ -18,13 +18,13 @@ pub fn cut_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
     } else {
         ""
     };
-    let kept = chars_max - gap.chars().count();
-    let head = text.chars().take(kept / 2);
-    let tail = text.chars().skip(chars - kept.div_ceil(2));
+    let retained_chars = chars_max - gap.chars().count();
+    let head = text.chars().take(retained_chars / 2);
+    let tail = text.chars().skip(chars - retained_chars.div_ceil(2));
     Cow::Owned(head.chain(gap.chars()).chain(tail).collect())
 }
 
-/// Two lowercase hexadecimal digits for each byte.
+/// Encodes bytes as lowercase hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xF]);

@@ -1,4 +1,5 @@
-//! Declares an enum with the names under which its variants are stored and shown.
+//! A macro that declares an enum whose variants convert to and from fixed strings. The strings are
+//! used in the store and in the API.
 
 macro_rules! text_forms {
     ($(#[$outer:meta])* pub enum $name:ident { $($(#[$inner:meta])* $variant:ident = $text:literal,)* }) => {
@@ -10,13 +11,13 @@ macro_rules! text_forms {
         impl $name {
             pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// The variant's name as stored and shown.
+            /// Returns the variant's name in the store and in the API.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
             }
 
-            /// Reads what [`Self::as_str`] gave.
+            /// Parses a name that [`Self::as_str`] returns.
             #[must_use]
             pub fn parse(text: &str) -> Option<Self> {
                 match text { $($text => Some(Self::$variant),)* _ => None }

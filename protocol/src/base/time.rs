@@ -8,12 +8,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(i64);
 
-/// The latest time that can be parsed back, because its ISO-8601 year has four digits at every
-/// offset: 9999-12-30T22:00:00.999Z.
+/// The latest supported time, 9999-12-30T22:00:00.999Z. A later time could not be parsed again,
+/// because its year would have five digits in some time zones.
 const UNIX_MS_MAX: i64 = 253_402_207_200_999;
 
 impl Timestamp {
-    /// From milliseconds since the epoch; clamped to the years 1970 to 9999.
+    /// Creates a timestamp from milliseconds since the Unix epoch, clamped to the years 1970
+    /// to 9999.
     #[must_use]
     pub fn from_unix_ms(ms: i64) -> Self {
         Self(ms.clamp(0, UNIX_MS_MAX))
@@ -35,13 +36,14 @@ impl Timestamp {
         Self::from_unix_ms(self.0.saturating_add(ms))
     }
 
-    /// Milliseconds from `earlier` to this; negative when it is later.
+    /// Returns the milliseconds from `earlier` to this time. The result is negative if `earlier` is
+    /// in fact later.
     #[must_use]
     pub fn ms_since(self, earlier: Self) -> i64 {
         self.0 - earlier.0
     }
 
-    /// Reads an ISO-8601 time with an offset.
+    /// Parses an ISO-8601 time with an offset.
     pub fn parse(text: &str) -> Result<Self, InvalidTimestamp> {
         let parsed: jiff::Timestamp = text.parse().map_err(|_| InvalidTimestamp)?;
         Ok(Self::from_unix_ms(parsed.as_millisecond()))
@@ -50,7 +52,7 @@ impl Timestamp {
     /// The time as an HTTP date (RFC 9110 §5.6.7): `Sat, 21 Nov 2026 02:38:00 GMT`.
     #[must_use]
     pub fn http_date(self) -> String {
-        // Cannot fail: every year in a timestamp's range can be formatted.
+        // This cannot fail, because every year in a timestamp's range can be formatted.
         jiff::Timestamp::from_millisecond(self.0)
             .and_then(|time| {
                 jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&time)
@@ -58,19 +60,23 @@ impl Timestamp {
             .unwrap_or_default()
     }
 
-    /// The start of this calendar month (UTC) and of the next.
+    /// Returns the start of this calendar month and the start of the next, in UTC.
     #[must_use]
     pub fn month(self) -> (Self, Self) {
-        let first = |days: i64| days - civil_from_days(days).2 + 1;
-        let began = first(self.0.div_euclid(DAY_MS));
-        // No month has 32 days, and no two together have less than 59.
-        (Self(began * DAY_MS), Self(first(began + 32) * DAY_MS))
+        let first_day_of_month = |days: i64| days - civil_from_days(days).2 + 1;
+        let month_start = first_day_of_month(self.0.div_euclid(DAY_MS));
+        // A month has at most 31 days and two months have at least 59, so 32 days later is always
+        // in the next month.
+        (
+            Self(month_start * DAY_MS),
+            Self(first_day_of_month(month_start + 32) * DAY_MS),
+        )
     }
 
     /// Writes `2026-11-21T02:38:00.123Z` into `out`.
     pub fn write_iso(self, out: &mut Vec<u8>) {
         let days = self.0.div_euclid(86_400_000);
-        let in_day = self.0.rem_euclid(86_400_000);
+        let ms_of_day = self.0.rem_euclid(86_400_000);
         let (year, month, day) = civil_from_days(days);
         push_digits(out, year, 4);
         out.push(b'-');
@@ -78,13 +84,13 @@ impl Timestamp {
         out.push(b'-');
         push_digits(out, day, 2);
         out.push(b'T');
-        push_digits(out, in_day / 3_600_000, 2);
+        push_digits(out, ms_of_day / 3_600_000, 2);
         out.push(b':');
-        push_digits(out, in_day / 60_000 % 60, 2);
+        push_digits(out, ms_of_day / 60_000 % 60, 2);
         out.push(b':');
-        push_digits(out, in_day / 1_000 % 60, 2);
+        push_digits(out, ms_of_day / 1_000 % 60, 2);
         out.push(b'.');
-        push_digits(out, in_day % 1_000, 3);
+        push_digits(out, ms_of_day % 1_000, 3);
         out.push(b'Z');
     }
 }
@@ -99,9 +105,9 @@ fn push_digits(out: &mut Vec<u8>, value: i64, width: usize) {
     out.extend_from_slice(&digits[..width]);
 }
 
-/// Days since the epoch to (year, month, day) in the proleptic Gregorian calendar, by eras of 400
-/// years that begin on 1 March, so that the leap day is the last day of its year. One chunk carries
-/// one timestamp: this is on the hot path.
+/// Converts days since the Unix epoch to (year, month, day) in the proleptic Gregorian calendar.
+/// The algorithm counts in eras of 400 years that begin on 1 March, so that the leap day is the
+/// last day of its year. Speed matters here, because every stream chunk carries a timestamp.
 fn civil_from_days(days: i64) -> (i64, i64, i64) {
     const DAYS_PER_ERA: i64 = 146_097;
     const DAYS_TO_0000_03_01: i64 = 719_468;
@@ -150,8 +156,9 @@ impl Serialize for Timestamp {
 impl<'de> Deserialize<'de> for Timestamp {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<'de, str>::deserialize(deserializer)?;
-        let misfit = |_| serde::de::Error::custom("expected a time such as 2026-01-31T12:00:00Z");
-        Self::parse(text.trim()).map_err(misfit)
+        let invalid_time =
+            |_| serde::de::Error::custom("expected a time such as 2026-01-31T12:00:00Z");
+        Self::parse(text.trim()).map_err(invalid_time)
     }
 }
 

@@ -1,11 +1,11 @@
-//! Reads the time zone of a schedule or a rule.
+//! Parses the time zone of a schedule or a rule.
 
 use jiff::tz::TimeZone;
 
 use super::error_code::{ErrorCode, Refusal};
 
-/// What people usually mean by an abbreviation. The zones `EST` and `MST` exist, but have no summer
-/// time, which nobody who types them expects.
+/// The zones that people usually mean by these abbreviations. Zones named `EST` and `MST` exist,
+/// but they have no daylight saving time, which would surprise the people who type them.
 const ABBREVIATIONS: [([&str; 3], &str); 4] = [
     (["est", "edt", "et"], "America/New_York"),
     (["cst", "cdt", "ct"], "America/Chicago"),
@@ -13,12 +13,15 @@ const ABBREVIATIONS: [([&str; 3], &str); 4] = [
     (["pst", "pdt", "pt"], "America/Los_Angeles"),
 ];
 
-/// The zone for an offset in whole hours, such as `gmt+2` or `-05:00`. Its name has the opposite
-/// sign.
+/// Returns the name of the zone for an offset in whole hours, such as `gmt+2` or `-05:00`. In the
+/// tz database, the names of these zones have the opposite sign.
 fn fixed_zone(typed: &str) -> Option<String> {
     let typed = typed.replace('_', "").replace(['−', '–'], "-");
     let offset = typed.trim_start_matches("gmt").trim_start_matches("utc");
-    let offset = Some(offset).filter(|offset| offset.starts_with(['+', '-']))?;
+    if !offset.starts_with(['+', '-']) {
+        return None;
+    }
+
     let hours: i8 = offset
         .strip_suffix(":00")
         .or(offset.strip_suffix("00"))
@@ -30,30 +33,31 @@ fn fixed_zone(typed: &str) -> Option<String> {
         .then(|| format!("Etc/GMT{:+}", -hours))
 }
 
+/// Returns the zone whose name ends with the given city, such as `Europe/Berlin` for `berlin`.
 fn similar_zone(typed: &str) -> Option<String> {
-    let ending = format!("/{typed}");
+    let suffix = format!("/{typed}");
     let mut names = jiff::tz::db()
         .available()
         .map(|known| known.as_str().to_owned());
-    names.find(|known| !known.starts_with("Etc/") && known.to_lowercase().ends_with(&ending))
+    names.find(|known| !known.starts_with("Etc/") && known.to_lowercase().ends_with(&suffix))
 }
 
-/// Reads a zone's name in any case, and with blanks for its underscores. The error suggests the
-/// zone that was meant.
+/// Parses a zone's name, ignoring case and accepting spaces for underscores. The error suggests the
+/// zone that was probably meant.
 pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
     let name = name.trim().replace(' ', "_");
     let typed = name.to_lowercase();
-    let meant = ABBREVIATIONS
+    let abbreviation = ABBREVIATIONS
         .into_iter()
         .find(|(names, _)| names.contains(&typed.as_str()));
-    if let Some(zone) = TimeZone::get(&name)
-        .ok()
-        .filter(|zone| meant.is_none() && !zone.is_unknown())
+    if let Ok(zone) = TimeZone::get(&name)
+        && abbreviation.is_none()
+        && !zone.is_unknown()
     {
         return Ok(zone);
     }
 
-    let example = meant
+    let example = abbreviation
         .map(|(_, zone)| zone.to_owned())
         .or_else(|| similar_zone(&typed));
     let example = example.as_deref().unwrap_or("Europe/Berlin");

@@ -1,4 +1,4 @@
-//! The W3C `traceparent`, which a task carries in its metadata.
+//! The W3C `traceparent` value for distributed tracing, which a task carries in its metadata.
 
 use std::fmt;
 
@@ -16,6 +16,7 @@ pub struct TraceParent {
     pub flags: u8,
 }
 
+/// The part of a task's metadata that is relevant to tracing.
 #[derive(Deserialize)]
 struct Carrier {
     #[serde(default, deserialize_with = "super::json::given")]
@@ -23,27 +24,27 @@ struct Carrier {
 }
 
 fn carrier(metadata: &Json) -> Option<Carrier> {
-    metadata
-        .as_bytes()
-        .starts_with(b"{")
-        .then(|| metadata.parse().ok())?
+    if !metadata.as_bytes().starts_with(b"{") {
+        return None;
+    }
+    metadata.parse().ok()
 }
 
 fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let is_hex = text.len() == 2 * N && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    u128::from_str_radix(text, 16)
-        .ok()
-        .filter(|_| is_hex)?
-        .to_be_bytes()
-        .last_chunk()
-        .copied()
+    if !is_hex {
+        return None;
+    }
+
+    let number = u128::from_str_radix(text, 16).ok()?;
+    number.to_be_bytes().last_chunk().copied()
 }
 
-/// The id of a task's own span (0) or of a span within it. The id follows from the task's id, so
-/// every node knows it.
+/// Returns the id of a span of the task. Number 0 is the task's own span, and other numbers are
+/// spans within it. The id is derived from the task's id, so every node computes the same id.
 #[must_use]
-pub fn span_id(task: TaskId, number: u64) -> [u8; 8] {
-    hash(&[b"span", task.as_bytes(), &number.to_be_bytes()])
+pub fn span_id(task_id: TaskId, number: u64) -> [u8; 8] {
+    hash(&[b"span", task_id.as_bytes(), &number.to_be_bytes()])
         .first_chunk()
         .copied()
         .unwrap_or_default()
@@ -58,24 +59,21 @@ impl TraceParent {
         let span = from_hex(fields.next()?).filter(|id| *id != [0; 8])?;
         let [flags] = from_hex(fields.next()?)?;
 
-        // Later versions may add fields.
-        (version != 0xff && (version > 0 || fields.next().is_none())).then_some(Self {
-            trace,
-            span,
-            flags,
-        })
+        // Version 255 is forbidden. Versions after 0 may have additional fields.
+        let is_valid = version != 0xff && (version > 0 || fields.next().is_none());
+        is_valid.then_some(Self { trace, span, flags })
     }
 
-    /// A new trace, whose root is this task's span.
+    /// Starts a new trace whose root is the task's span.
     #[must_use]
-    pub fn rooted_at(task: TaskId) -> Self {
-        let trace = hash(&[b"trace", task.as_bytes()])
+    pub fn rooted_at(task_id: TaskId) -> Self {
+        let trace = hash(&[b"trace", task_id.as_bytes()])
             .first_chunk()
             .copied()
             .unwrap_or_default();
         Self {
             trace,
-            span: span_id(task, 0),
+            span: span_id(task_id, 0),
             flags: 0,
         }
     }
@@ -85,10 +83,11 @@ impl TraceParent {
         Self::parse(&carrier(metadata?)?.traceparent?.parse::<String>().ok()?)
     }
 
-    /// Leaves metadata alone that has a `traceparent` or is no object.
+    /// Adds this `traceparent` to the metadata, unless the metadata already has one or is not an
+    /// object.
     pub fn add_to(self, metadata: &mut Option<Json>) {
         let metadata = metadata.get_or_insert_with(Json::empty_object);
-        if carrier(metadata).is_some_and(|carrier| carrier.traceparent.is_none()) {
+        if carrier(metadata).is_some_and(|parsed| parsed.traceparent.is_none()) {
             let rest = metadata.as_str()[1..].trim_start();
             let comma = if rest.starts_with('}') { "" } else { "," };
             *metadata = Json::from_trusted_bytes(

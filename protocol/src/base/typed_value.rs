@@ -1,24 +1,29 @@
-//! Reads what a person has typed as the value that a JSON Schema asks for.
+//! Converts text that a person has entered, such as the answer to a question, into a value that
+//! matches a JSON Schema.
 //!
-//! The check covers types, choices, required fields and the bounds of numbers. It accepts what it
-//! does not know, since the worker has the last word.
+//! The validation covers only types, enums, required fields and the bounds of numbers. Other
+//! keywords are ignored, because the worker does the final validation.
 
 use serde_json::Value;
 
 use super::charset::without_mark;
 
-/// A schema may refer to itself, in each of many alternatives.
+/// These constants bound the work of a validation, because a schema may refer to itself in each of
+/// many alternatives.
 const DEPTH_MAX: usize = 32;
 const STEPS_MAX: usize = 10_000;
 
-/// The first reading that fits the schema: as JSON, as text, or as yes or no.
+/// Interprets the text as JSON, as a string and as yes or no, in that order. Returns the first
+/// interpretation that matches the schema.
 #[must_use]
-pub fn read(schema: &Value, typed: &str) -> Option<Value> {
-    let typed = without_mark(typed);
-    let json = serde_json::from_str::<Value>(typed)
-        .ok()
-        .filter(|_| schema["type"] != "string");
-    let decision = match typed
+pub fn read(schema: &Value, input: &str) -> Option<Value> {
+    let input = without_mark(input);
+    let json = if schema["type"] == "string" {
+        None
+    } else {
+        serde_json::from_str::<Value>(input).ok()
+    };
+    let boolean = match input
         .trim()
         .trim_end_matches(['.', '!'])
         .to_lowercase()
@@ -29,13 +34,13 @@ pub fn read(schema: &Value, typed: &str) -> Option<Value> {
         _ => None,
     };
 
-    [json, Some(Value::from(typed)), decision]
+    [json, Some(Value::from(input)), boolean]
         .into_iter()
         .flatten()
         .find(|value| fits(schema, value))
 }
 
-/// False only if the value certainly violates the schema.
+/// Returns false only if the value certainly violates the schema.
 #[must_use]
 pub fn fits(schema: &Value, value: &Value) -> bool {
     Check {
@@ -75,6 +80,7 @@ fn fits_itself(schema: &Value, value: &Value) -> bool {
     let is_same = |other: &Value| other == value || (number.is_some() && other.as_f64() == number);
     let with_bound = |keyword: &str| number.zip(schema[keyword].as_f64());
     let mut required = list(&schema["required"]).iter().filter_map(Value::as_str);
+
     has_type(value, &schema["type"])
         && schema.get("const").is_none_or(is_same)
         && schema["enum"]
@@ -93,39 +99,42 @@ impl Check<'_> {
             return true;
         }
 
-        let listed: usize = ["type", "enum", "required"]
+        let keyword_entries: usize = ["type", "enum", "required"]
             .iter()
             .map(|name| list(&schema[*name]).len())
             .sum();
         let members = value
             .as_object()
             .map_or(list(value).len(), serde_json::Map::len);
-        self.steps_left = self.steps_left.saturating_sub(1 + listed + members);
+        self.steps_left = self
+            .steps_left
+            .saturating_sub(1 + keyword_entries + members);
         if !schema.is_object() {
             return true;
         }
 
         let root = self.root;
-        let referred = schema["$ref"]
+        let referenced_schema = schema["$ref"]
             .as_str()
             .and_then(|path| root.pointer(path.strip_prefix('#')?));
-        let whole = list(&schema["allOf"])
+        let combined_schemas = list(&schema["allOf"])
             .iter()
-            .chain(referred)
+            .chain(referenced_schema)
             .map(|part| (part, value));
 
         let fields = value.as_object().into_iter().flatten();
         let fields = fields.map(|(name, field)| (&schema["properties"][name], field));
         let items = list(value).iter().skip(list(&schema["prefixItems"]).len());
-        let mut parts = whole
+        let mut required_checks = combined_schemas
             .chain(fields)
             .chain(items.map(|item| (&schema["items"], item)));
-        let mut choices = ["anyOf", "oneOf"]
+        let mut alternatives = ["anyOf", "oneOf"]
             .into_iter()
             .filter_map(|name| schema[name].as_array());
+
         fits_itself(schema, value)
-            && parts.all(|(schema, value)| self.fits(schema, value, depth - 1))
-            && choices.all(|schemas| {
+            && required_checks.all(|(schema, value)| self.fits(schema, value, depth - 1))
+            && alternatives.all(|schemas| {
                 schemas
                     .iter()
                     .any(|schema| self.fits(schema, value, depth - 1))

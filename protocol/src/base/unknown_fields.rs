@@ -1,5 +1,6 @@
-//! Finds unknown fields in a request, at any depth, by probing the type it is deserialized into. No
-//! list of fields has to be maintained.
+//! Finds unknown fields in a request, at any depth. The known fields are discovered by running the
+//! request type's `Deserialize` implementation against a probe, so no list of fields has to be
+//! maintained.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use super::error_code::{ErrorCode, Refusal, with_field_name};
 use super::json::{Json, read_object};
 use super::spelling::{meant, meant_in_body};
 
-/// Bounds on the number of unknown names reported, and on the characters of each.
+/// Limits on how many unknown names are reported, and on the length of each name.
 const LISTED_MAX: usize = 20;
 const LISTED_CHARS: usize = 80;
 
@@ -36,10 +37,10 @@ enum Step {
     Item(usize),
 }
 
-/// An object as it was sent.
+/// A JSON object whose values have not been parsed.
 type RawObject<'a> = BTreeMap<String, &'a RawValue>;
 
-/// A struct's field names, aliases included; `None` for other types.
+/// Returns a struct's field names, including aliases. Returns `None` if `T` is not a struct.
 #[must_use]
 pub fn fields<T: DeserializeOwned>() -> Option<&'static [&'static str]> {
     fields_at::<T>(&[])
@@ -47,20 +48,21 @@ pub fn fields<T: DeserializeOwned>() -> Option<&'static [&'static str]> {
 
 fn fields_at<T: DeserializeOwned>(path: &[Step]) -> Option<&'static [&'static str]> {
     let found = Cell::new(None);
-    // Always fails; only the fields that the probe records matter.
-    let _failed = T::deserialize(Probe {
+    // Deserializing from the probe always fails. Only the field names that the probe records
+    // matter.
+    let _ = T::deserialize(Probe {
         path,
         found: &found,
     });
     found.get()
 }
 
-/// What the search needs to know of a type. The search itself is thus compiled once, not for each
-/// type.
+/// The operations that the search needs from a request type. They are function pointers, so that
+/// the search is compiled once instead of once for each type.
 #[derive(Clone, Copy)]
 struct Shape {
     fields_at: fn(&[Step]) -> Option<&'static [&'static str]>,
-    /// Why the type cannot be read from a text, if it cannot.
+    /// Deserializes the type from a text and returns the error, if any.
     error_in: fn(&str) -> Option<serde_json::Error>,
 }
 
@@ -73,7 +75,8 @@ impl Shape {
     }
 }
 
-/// A deserializer that pretends to hold one value at `path` and records the fields requested of it.
+/// A deserializer that pretends to contain a single value at `path`, and records the field names of
+/// the struct that is requested there.
 #[derive(Clone, Copy)]
 struct Probe<'a> {
     path: &'a [Step],
@@ -82,16 +85,16 @@ struct Probe<'a> {
 
 impl Probe<'_> {
     fn descend<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let rest = |path| Probe {
+        let probe_for = |path| Probe {
             path,
             found: self.found,
         };
         match self.path.split_first() {
             Some((Step::Field(name), path)) => visitor.visit_map(MapDeserializer::new(
-                std::iter::once((name.as_str(), rest(path))),
+                std::iter::once((name.as_str(), probe_for(path))),
             )),
             Some((Step::Item(_), path)) => {
-                visitor.visit_seq(SeqDeserializer::new(std::iter::once(rest(path))))
+                visitor.visit_seq(SeqDeserializer::new(std::iter::once(probe_for(path))))
             }
             None => Err(serde::de::Error::custom("the end")),
         }
@@ -143,145 +146,157 @@ impl<'de> IntoDeserializer<'de, Error> for Probe<'_> {
     }
 }
 
-/// Paths of the fields that `T` ignores. Empty unless the JSON is an object.
+/// Returns the paths of the fields that deserializing `T` would ignore.
 ///
 /// # Errors
-/// `invalid_payload` with `did_you_mean` for a misnamed field.
+/// Fails with `invalid_payload` and a `did_you_mean` hint if an unknown field looks like a misnamed
+/// known field.
 pub fn unread<T: DeserializeOwned>(text: &str) -> Result<Vec<String>, Refusal> {
-    let mut unread = Vec::new();
-    look(Shape::of::<T>(), text, &mut Vec::new(), &mut unread)?;
-    Ok(unread)
+    let mut ignored = Vec::new();
+    look(Shape::of::<T>(), text, &mut Vec::new(), &mut ignored)?;
+    Ok(ignored)
 }
 
 fn look(
     shape: Shape,
     text: &str,
     path: &mut Vec<Step>,
-    unread: &mut Vec<String>,
+    ignored: &mut Vec<String>,
 ) -> Result<(), Refusal> {
     let text = text.trim_start();
     if text.starts_with('[') {
         path.push(Step::Item(0));
-        let reads_items = (shape.fields_at)(path).is_some();
+        let items_are_structs = (shape.fields_at)(path).is_some();
         path.pop();
 
-        // Parse the items only if the type reads them: free-form JSON may be large.
-        let items = if reads_items {
+        // Parse the items only if they are structs, because free-form JSON may be large.
+        let items = if items_are_structs {
             serde_json::from_str(text).unwrap_or_default()
         } else {
             Vec::new()
         };
 
-        for (at, item) in items.into_iter().enumerate() {
+        for (index, item) in items.into_iter().enumerate() {
             let item: &RawValue = item;
-            path.push(Step::Item(at));
-            look(shape, item.get(), path, unread)?;
+            path.push(Step::Item(index));
+            look(shape, item.get(), path, ignored)?;
             path.pop();
         }
 
         return Ok(());
     }
 
-    let known = if text.starts_with('{') {
+    let known_fields = if text.starts_with('{') {
         (shape.fields_at)(path)
     } else {
         None
     };
-    let Some(known) = known else { return Ok(()) };
+    let Some(known_fields) = known_fields else {
+        return Ok(());
+    };
     let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
 
-    // Fields that were sent under an alias.
-    let mut taken: Vec<&str> = Vec::new();
+    // The known fields that the client has already sent under an alias, so an unknown name cannot
+    // be meant for them.
+    let mut aliased_fields: Vec<&str> = Vec::new();
     for (name, value) in &sent {
-        if known.contains(&name.as_str()) {
+        if known_fields.contains(&name.as_str()) {
             path.push(Step::Field(name.clone()));
-            look(shape, value.get(), path, unread)?;
+            look(shape, value.get(), path, ignored)?;
             path.pop();
             continue;
         }
 
         loop {
-            let is_free = |known: &&str| !sent.contains_key(*known) && !taken.contains(known);
-            let Some(meant) = meant_in_body(name, known.iter().copied().filter(is_free)) else {
+            let is_absent = |known_fields: &&str| {
+                !sent.contains_key(*known_fields) && !aliased_fields.contains(known_fields)
+            };
+            let Some(suggestion) =
+                meant_in_body(name, known_fields.iter().copied().filter(is_absent))
+            else {
                 break;
             };
 
-            if other_name(shape, path, &sent, known, meant.name).is_none() {
+            if other_name(shape, path, &sent, known_fields, suggestion.name).is_none() {
                 return Err(did_you_mean(
                     &written(path, name),
-                    &written(path, meant.name),
+                    &written(path, suggestion.name),
                 ));
             }
 
-            taken.push(meant.name);
+            aliased_fields.push(suggestion.name);
         }
 
-        if unread.len() < LISTED_MAX {
-            unread.push(written(path, name));
+        if ignored.len() < LISTED_MAX {
+            ignored.push(written(path, name));
         }
     }
 
     Ok(())
 }
 
-/// The alias under which `field` was sent, if any.
+/// Returns the alias under which the client sent `field`, if it used one.
 #[must_use]
 pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String> {
     let sent: RawObject<'_> = serde_json::from_slice(text).ok()?;
-    let known = fields::<T>()?;
-    if !known.contains(&field) || sent.contains_key(field) {
+    let known_fields = fields::<T>()?;
+    if !known_fields.contains(&field) || sent.contains_key(field) {
         return None;
     }
-    other_name(Shape::of::<T>(), &[], &sent, known, field).map(str::to_owned)
+    other_name(Shape::of::<T>(), &[], &sent, known_fields, field).map(str::to_owned)
 }
 
-/// Like [`sent_name`] for the object at `path`.
+/// Works like [`sent_name`] for the object at `path`.
 fn other_name<'a>(
     shape: Shape,
     path: &[Step],
     sent: &'a RawObject<'_>,
-    known: &[&str],
+    known_fields: &[&str],
     field: &str,
 ) -> Option<&'a str> {
-    let stands_in = |name: &str| {
+    let is_interchangeable = |name: &str| {
         STAND_INS
             .iter()
             .any(|pair| *pair == (name, field) || *pair == (field, name))
     };
 
-    // Detect aliases by deserializing an object that has both names.
+    // Two names are aliases of the same field if serde reports a duplicate for an object that has
+    // both.
     let is_same_field = |name: &str, value: &RawValue| {
-        let both = format!(
+        let object_with_both = format!(
             "{{{}:{},{}:null}}",
             Json::of(name).as_str(),
             value.get(),
             Json::of(field).as_str()
         );
-        let whole = path.iter().rev().fold(both, |inner, step| match step {
-            Step::Field(name) => format!("{{{}:{inner}}}", Json::of(name).as_str()),
-            Step::Item(_) => format!("[{inner}]"),
-        });
-        let refused = (shape.error_in)(&whole).map(|error| error.to_string());
-        refused.is_some_and(|said| said.starts_with("duplicate field"))
+        let document = path
+            .iter()
+            .rev()
+            .fold(object_with_both, |inner, segment| match segment {
+                Step::Field(name) => format!("{{{}:{inner}}}", Json::of(name).as_str()),
+                Step::Item(_) => format!("[{inner}]"),
+            });
+        let error_message = (shape.error_in)(&document).map(|error| error.to_string());
+        error_message.is_some_and(|message| message.starts_with("duplicate field"))
     };
 
     let mut names = sent
         .iter()
-        .filter(|(name, _)| known.contains(&name.as_str()));
-    let found = names.find(|(name, value)| stands_in(name) || is_same_field(name, value));
+        .filter(|(name, _)| known_fields.contains(&name.as_str()));
+    let found = names.find(|(name, value)| is_interchangeable(name) || is_same_field(name, value));
     found.map(|(name, _)| name.as_str())
 }
 
-/// A field's full path, as shown in errors.
+/// Formats a field's full path for an error message.
 fn written(path: &[Step], name: &str) -> String {
     let mut text = String::new();
-    for step in path {
-        match step {
+    for segment in path {
+        match segment {
             Step::Field(name) => text.push_str(name),
-            Step::Item(at) => {
+            Step::Item(index) => {
                 text.truncate(text.trim_end_matches('.').len());
                 // Writing to a string cannot fail.
-                let _written = write!(text, "[{at}]");
+                let _ = write!(text, "[{index}]");
             }
         }
         text.push('.');
@@ -300,33 +315,36 @@ pub fn shortened(name: &str) -> String {
     }
 }
 
-/// If a field is missing and an unknown one was probably meant for it, names the unknown field in
-/// the refusal.
+/// Improves a "field is missing" error. If one of the unknown fields was probably meant as the
+/// missing field, returns a "did you mean" error instead.
 #[must_use]
-pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
+pub fn sent_instead(refusal: Refusal, ignored: &[String]) -> Refusal {
     let is_missing = refusal
         .message
         .as_deref()
         .is_some_and(|message| message.ends_with(" is missing"));
-    let Some(field) = refusal.field.as_deref().filter(|_| is_missing) else {
+    if !is_missing {
+        return refusal;
+    }
+    let Some(field) = refusal.field.as_deref() else {
         return refusal;
     };
 
-    let (way, missing) = field.rsplit_once('.').unwrap_or(("", field));
-    let is_meant = |sent: &&String| {
-        let (to, name) = sent.rsplit_once('.').unwrap_or(("", sent));
-        to == way && meant(name, std::iter::once(missing)).is_some()
+    let (parent_path, missing) = field.rsplit_once('.').unwrap_or(("", field));
+    let is_misspelling = |sent: &&String| {
+        let (sent_parent_path, name) = sent.rsplit_once('.').unwrap_or(("", sent));
+        sent_parent_path == parent_path && meant(name, std::iter::once(missing)).is_some()
     };
-    match unread.iter().find(is_meant) {
+    match ignored.iter().find(is_misspelling) {
         Some(sent) => did_you_mean(sent, field),
         None => refusal,
     }
 }
 
-/// The refusal for a misnamed field.
+/// Builds the error for a misnamed field.
 #[must_use]
-pub fn did_you_mean(sent: &str, meant: &str) -> Refusal {
-    let message = with_field_name(sent, &format!("unknown name; did you mean `{meant}`?"));
+pub fn did_you_mean(sent: &str, suggested: &str) -> Refusal {
+    let message = with_field_name(sent, &format!("unknown name; did you mean `{suggested}`?"));
     let refusal = Refusal {
         field: Some(sent.to_owned().into()),
         ..Refusal::new(ErrorCode::InvalidPayload)
@@ -335,16 +353,17 @@ pub fn did_you_mean(sent: &str, meant: &str) -> Refusal {
         message: Some(message),
         ..refusal
     }
-    .with("did_you_mean", meant)
+    .with("did_you_mean", suggested)
 }
 
-/// Reads a payload or the arguments of a tool, as REST reads a body.
+/// Parses a channel payload or the arguments of an MCP tool with the same checks as a REST body.
 ///
 /// # Errors
-/// Those of [`read_object`], or a misnamed field, which would otherwise be dropped silently.
+/// Fails if [`read_object`] fails, or if a field is misnamed and would otherwise be dropped
+/// silently.
 pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
-    let unread = unread::<T>(text)?;
-    read_object(text).map_err(|refusal| sent_instead(refusal, &unread))
+    let ignored = unread::<T>(text)?;
+    read_object(text).map_err(|refusal| sent_instead(refusal, &ignored))
 }
 
 #[cfg(test)]

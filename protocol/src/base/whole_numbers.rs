@@ -1,39 +1,43 @@
-//! Whole numbers that are written with a point or an exponent, as Python writes the result of a
-//! division.
+//! Accepts integers that are written with a decimal point or an exponent. For example, Python
+//! writes the result of a division as `1500.0`.
 
-/// Beyond this, a float no longer tells neighbouring whole numbers apart.
+/// Above this value (2^53), a float cannot represent every integer.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 
-/// The plain digits of a whole number such as `1500.0` or `1.5e3`. `None` for any other text, plain
-/// digits included.
+/// Rewrites an integer such as `1500.0` or `1.5e3` as plain digits. Returns `None` for any other
+/// text, including text that is already plain digits.
 #[must_use]
 pub fn plain(text: &str) -> Option<String> {
-    let number: f64 = text
-        .parse()
-        .ok()
-        .filter(|_| text.contains(['.', 'e', 'E']))?;
+    if !text.contains(['.', 'e', 'E']) {
+        return None;
+    }
+
+    let number: f64 = text.parse().ok()?;
     // Adding zero turns -0 into 0.
     (number.fract() == 0.0 && number.abs() < EXACT_MAX).then(|| format!("{:.0}", number + 0.0))
 }
 
-/// Parses a whole number, however it is spelt.
+/// Parses an integer, even if it is written with a decimal point or an exponent.
 #[must_use]
 pub fn parse<T: std::str::FromStr>(text: &str) -> Option<T> {
     text.parse().ok().or_else(|| plain(text)?.parse().ok())
 }
 
-/// The JSON text with the number that caused `error` in plain digits, if it is such a whole number.
-/// Other numbers keep their spelling, since they may belong to a document that is passed on.
+/// If `error` was caused by an integer that is written as a float, returns the JSON with that
+/// number rewritten as plain digits. Other numbers are left unchanged, because they may belong to a
+/// document that the server passes on.
 pub(super) fn respelt(json: &str, error: &serde_json::Error) -> Option<String> {
-    let line: usize = json
+    let line_offset: usize = json
         .split_inclusive('\n')
         .take(error.line().checked_sub(1)?)
         .map(str::len)
         .sum();
-    let is_part = |character: char| character.is_ascii_digit() || ".eE+-".contains(character);
-    let (before, after) = json.split_at_checked(line + error.column())?;
-    let start = before.trim_end_matches(is_part);
-    let rest = after.trim_start_matches(is_part);
+    let is_number_char =
+        |character: char| character.is_ascii_digit() || ".eE+-".contains(character);
+
+    let (before, after) = json.split_at_checked(line_offset + error.column())?;
+    let start = before.trim_end_matches(is_number_char);
+    let rest = after.trim_start_matches(is_number_char);
     let digits = plain(&json[start.len()..json.len() - rest.len()])?;
     Some([start, &digits, rest].concat())
 }

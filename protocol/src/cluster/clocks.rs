@@ -1,22 +1,24 @@
-//! Cluster time: the median of the nodes' clocks.
+//! Computes the cluster's common time, which is the median of the nodes' clocks.
 //!
-//! Several nodes evaluate the same deadlines, leases and expiries, and ids sort by time, so the
-//! nodes need one time that a single wrong clock cannot move. Each records its offset from the
-//! database's clock every two seconds, and corrects itself when it is between `TOLERATED_MS` and
-//! `CORRECTED_MS_MAX` off the median. The database's clock is only the reference point: it may be
-//! the wrong one, and it changes with a failover.
+//! Several nodes evaluate the same deadlines, leases and expiries, and ids sort by time. The nodes
+//! therefore need a common time that a single wrong clock cannot move. Every two seconds, each node
+//! records its offset from the database's clock. A node corrects its own time if it differs from
+//! the median by more than `TOLERATED_SKEW_MS` and at most `CORRECTED_SKEW_MS_MAX`.
+//!
+//! The database's clock is only a reference point. It is not used as the common time, because it
+//! can be wrong too, and it changes with a failover.
 
-/// Skew left uncorrected, in milliseconds: it is unnoticeable, and frequent corrections would keep
-/// stepping the clock back.
+/// Skew up to this many milliseconds is not corrected. It is harmless, and frequent corrections
+/// would keep setting the clock back.
 const TOLERATED_MS: i64 = 50;
-/// Largest skew that is corrected, in milliseconds. More is a drill or a mistake, and is only
-/// reported.
+/// The largest skew that is corrected, in milliseconds. A larger skew is a deliberate test or a
+/// misconfiguration, and is only reported.
 const CORRECTED_MS_MAX: i64 = 50_000;
 
 /// The clock offsets known to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
-    /// This node's offset from the reference clock.
+    /// How far this node's clock is ahead of the database's clock.
     pub ahead_ms: i64,
     /// Measurement error due to the round trip.
     pub uncertain_ms: i64,
@@ -25,7 +27,7 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// How far the median of all clocks is ahead of the node's own, in milliseconds.
+    /// Returns how far the median of all clocks is ahead of this node's clock, in milliseconds.
     #[must_use]
     pub fn off_by_ms(&self) -> Option<i64> {
         let mut all = self.all_ahead_ms.clone();
@@ -34,17 +36,19 @@ impl Clocks {
         Some(all.get(all.len().saturating_sub(1) / 2)? - self.ahead_ms)
     }
 
-    /// The new correction to add to the node's clock, in milliseconds, given the current one.
+    /// Returns the correction to add to this node's clock, given the correction that is currently
+    /// applied.
     #[must_use]
-    pub fn correction(&self, added_ms: i64) -> i64 {
-        let Some(wanted_ms) = self.off_by_ms() else {
-            return added_ms;
+    pub fn correction(&self, current_ms: i64) -> i64 {
+        let Some(target_ms) = self.off_by_ms() else {
+            return current_ms;
         };
-        if wanted_ms.abs() > CORRECTED_MS_MAX {
+        if target_ms.abs() > CORRECTED_MS_MAX {
             return 0;
         }
-        let is_off = (wanted_ms - added_ms).abs() > TOLERATED_MS + self.uncertain_ms;
-        if is_off { wanted_ms } else { added_ms }
+
+        let needs_update = (target_ms - current_ms).abs() > TOLERATED_MS + self.uncertain_ms;
+        if needs_update { target_ms } else { current_ms }
     }
 }
 

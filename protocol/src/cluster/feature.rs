@@ -1,34 +1,37 @@
 //! The features that must stay off during a rolling upgrade, because a node of an older release
 //! would mishandle their data.
 
-/// To gate a new feature, add a variant. The compiler then asks for the store's first format that
-/// has it.
+/// A group of features that were released together. To gate a new feature, add a variant. The
+/// compiler then points to the `match` in which you must name the first store format that supports
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// Parts, waits, children, conversations and erasure. An older node would drop or misread them.
+    /// Structured output parts, waiting tasks, child tasks, conversations and erasure. An older
+    /// node would drop or misread their data.
     Waits,
-    /// Step records, states of turns, events, rules, usage and schedules. An older node would
-    /// ignore them.
+    /// Step records, the saved state of conversation turns, external events, rules, usage and
+    /// schedules. An older node would ignore them.
     StepRecords,
-    /// Stored files. An older node would show references in place of inline files, and delete tasks
-    /// without their files.
+    /// Stored files. An older node would return file references where clients expect inline files,
+    /// and would delete tasks without deleting their files.
     Files,
-    /// Events that are stored once for a task and all its retries. An older node would not find
-    /// those of an earlier task.
+    /// Events that are stored once for a task and all its retries. An older node would not find the
+    /// events of the original task.
     RetryChains,
-    /// Streams that belong to the node which stored their task. An older node would choose another
-    /// owner.
+    /// Streams that are owned by the node that stored their task. An older node would choose a
+    /// different owner.
     CreatedStreams,
-    /// The keys of transfers and votes, and closing a payment channel alone. An older node would
-    /// drop them from their records.
+    /// Idempotency keys for transfers and votes, and closing a payment channel without the other
+    /// agent. An older node would drop this data from the records.
     DealKeys,
-    /// The meter `@paid`, tasks under agreements, and children that come with a handoff. An older
-    /// node would ignore their terms.
+    /// The `@paid` meter, tasks that are paid under a negotiated agreement, and child tasks that
+    /// are created by a handoff. An older node would ignore their options.
     PaidWork,
-    /// Declared handlers, `up_to`, the keys of escalations, and tasks that wait for a negotiation
-    /// or a vote. An older node would pay all of `up_to`, and would wake nobody.
+    /// Handlers for messages, offers and votes, spending caps (`up_to`), idempotency keys for
+    /// escalations, and tasks that wait for a negotiation or a vote. An older node would pay out
+    /// the full cap, and would not wake the waiting tasks.
     Handlers,
-    /// Deferred cleanups, a conversation's last worker, a rule's `open` and a schedule's
-    /// `latest_ms`. An older node would ignore them.
+    /// Cleanup tasks, the record of a conversation's last worker, a rule's `open` limit and a
+    /// schedule's `latest_ms`. An older node would ignore them.
     Cleanups,
 }

@@ -1,12 +1,13 @@
-//! The frame format between nodes: sender, receiver, session state, and length-prefixed messages.
+//! The format of the frames that nodes exchange. A frame contains its sender, its receiver, the
+//! state of their session, and any number of length-prefixed messages.
 //!
 //! ```text
-//! form (1 byte) · bytes of the header (2, big endian) · header (MessagePack, with field names) · items
-//! item: bytes of the message (4, big endian) · message
+//! frame: format version (1 byte) · header length (2 bytes) · header · items
+//! item:  message length (4 bytes) · message
 //! ```
 //!
-//! The format is the same on every transport. Input is untrusted: every length is checked before
-//! use.
+//! Lengths are big-endian, and the header is MessagePack with field names. The format is the same
+//! on every transport. Input is untrusted, so every length is checked before use.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -15,8 +16,8 @@ use smol_str::SmolStr;
 use super::reachability::{Sighting, fit_in_header};
 use crate::base::node_key::{NodeKey, is_name};
 
-/// Adjacent versions are compatible: a newer one only adds fields and messages, which an older one
-/// skips.
+/// The version of the protocol between nodes. Adjacent versions are compatible, because a newer
+/// version only adds fields and messages, which an older version skips.
 pub const PROTOCOL_VERSION: u16 = 1;
 /// The oldest version this one still understands.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
@@ -30,7 +31,7 @@ pub const OTHERS_MAX: usize = 4;
 const FORM: u8 = 1;
 /// Size of a message's length prefix.
 pub const ITEM_OVERHEAD_BYTES: usize = 4;
-/// Bytes of form, length and header that a frame can have before its items.
+/// The maximum size of everything in a frame that precedes the messages.
 pub const FRAME_OVERHEAD_BYTES_MAX: usize = 3 + HEADER_BYTES_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,19 +40,21 @@ pub struct Header {
     pub version: u16,
     pub cluster: SmolStr,
     pub from: NodeKey,
-    /// The receiver; `None` when the sender only announces itself.
+    /// The receiver, or `None` if the sender is only announcing itself.
     #[serde(default)]
     pub to: Option<NodeKey>,
-    /// The sender's epoch of the session (see [`super::session`]).
+    /// The sender's session epoch, a counter that increases whenever the sender resets the session
+    /// (see [`super::session`]).
     #[serde(default)]
     pub epoch: u64,
     /// The receiver's epoch as the sender knows it, or 0.
     #[serde(default)]
     pub peer_epoch: u64,
-    /// The frame's number in the session, from 1; 0 for one that carries no messages.
+    /// The frame's number in the session, counted from 1. A frame without messages has the
+    /// number 0.
     #[serde(default)]
     pub number: u64,
-    /// The last number the sender has received in order.
+    /// The number of the last frame that the sender has received in order.
     #[serde(default)]
     pub ack: u64,
     /// Whether the sender is shutting down.
@@ -63,10 +66,11 @@ pub struct Header {
     /// The sender's monotonic clock, in microseconds, or 0.
     #[serde(default)]
     pub sent_us: u64,
-    /// The last `sent_us` that the sender got from the receiver, or 0.
+    /// The last `sent_us` that the sender got from the receiver, or 0. The receiver uses it to
+    /// measure the round trip.
     #[serde(default)]
     pub echo_us: u64,
-    /// Time between receiving the echoed value and sending it back.
+    /// The time between receiving the echoed value and sending it back.
     #[serde(default)]
     pub held_us: u64,
     /// The sender's advertised HOST:PORT.
@@ -75,11 +79,12 @@ pub struct Header {
     /// Addresses of some of the sender's live peers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<SmolStr>,
-    /// The sender's reachability report, if included.
+    /// When the sender last received a frame from each of its peers. Not every frame includes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
-    /// The direct connection on which the sender receives from the receiver, or 0. Traffic that
-    /// does not arrive there takes another route.
+    /// Identifies the direct connection on which the sender receives the receiver's frames, or
+    /// is 0. If frames do not arrive on a direct connection, the receiver sends them by another
+    /// route.
     #[serde(default)]
     pub hears: u64,
 }
@@ -99,10 +104,10 @@ pub struct Malformed(&'static str);
 impl Frame {
     /// Parses the header and checks the messages' lengths, without decoding them.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
-        let [form, high, low, ..] = bytes[..] else {
+        let [format_version, high, low, ..] = bytes[..] else {
             return Err(Malformed("too short"));
         };
-        if form != FORM {
+        if format_version != FORM {
             return Err(Malformed("unknown form"));
         }
 
@@ -145,21 +150,22 @@ impl Frame {
         })
     }
 
-    /// Writes a frame; `items` as [`Items::append`] makes them.
+    /// Encodes a frame. `items` must have been built with [`Items::append`].
     ///
     /// # Errors
-    /// The header cannot be written: a name is too long.
+    /// Fails if the header is too long, for example because of a long name.
     pub fn encode(header: &Header, items: &[u8]) -> Result<Bytes, Malformed> {
-        let head = rmp_serde::to_vec_named(header).map_err(|_| Malformed("header"))?;
-        let length = u16::try_from(head.len()).map_err(|_| Malformed("the header is too long"))?;
-        if head.len() > HEADER_BYTES_MAX {
+        let header_bytes = rmp_serde::to_vec_named(header).map_err(|_| Malformed("header"))?;
+        let length =
+            u16::try_from(header_bytes.len()).map_err(|_| Malformed("the header is too long"))?;
+        if header_bytes.len() > HEADER_BYTES_MAX {
             return Err(Malformed("the header is too long"));
         }
 
-        let mut bytes = BytesMut::with_capacity(3 + head.len() + items.len());
+        let mut bytes = BytesMut::with_capacity(3 + header_bytes.len() + items.len());
         bytes.put_u8(FORM);
         bytes.put_u16(length);
-        bytes.put_slice(&head);
+        bytes.put_slice(&header_bytes);
         bytes.put_slice(items);
         Ok(bytes.freeze())
     }
@@ -173,12 +179,12 @@ impl Items {
     fn new(bytes: Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let (length, behind) = rest
+            let (length, after_prefix) = rest
                 .split_first_chunk::<4>()
                 .ok_or(Malformed("the length prefix of a message is truncated"))?;
             let length = usize::try_from(u32::from_be_bytes(*length))
                 .map_err(|_| Malformed("a message is too long"))?;
-            rest = behind
+            rest = after_prefix
                 .get(length..)
                 .ok_or(Malformed("a message is truncated"))?;
         }
@@ -186,8 +192,8 @@ impl Items {
         Ok(Self(bytes))
     }
 
-    /// Appends a message. One too long for the length prefix is dropped; the configured limits are
-    /// far lower.
+    /// Appends a message. A message that is too long for the length prefix is dropped, but the
+    /// configured limits are far below that size.
     pub fn append(items: &mut BytesMut, message: &[u8]) {
         if let Ok(length) = u32::try_from(message.len()) {
             items.put_u32(length);

@@ -1,5 +1,9 @@
-//! Topic subscriptions between nodes: those this node announced, which peers acknowledged them, and
-//! those the peers announced. A publication is sent only to nodes with subscribers.
+//! Tracks topic subscriptions between nodes, so that a published event is sent only to nodes that
+//! have subscribers.
+//!
+//! A node announces each topic that it subscribes to, and its peers acknowledge the announcement.
+//! This module records the local subscriptions, which peers have acknowledged them, and the
+//! subscriptions that the peers have announced.
 
 mod wildcard;
 
@@ -13,14 +17,17 @@ use super::Interest;
 use crate::base::node_key::NodeKey;
 
 const TOPICS_PER_MESSAGE: usize = 1_000;
-/// Subscriptions beyond this are counted but not served.
+/// A peer's subscriptions beyond this limit are not served.
 const TOPICS_PER_PEER_MAX: usize = 4_194_304;
 
+/// The subscriptions of this node and of its peers.
 #[derive(Debug, Default)]
 pub struct Interests {
     mine: HashMap<SmolStr, LocalInterest>,
     peers: HashMap<NodeKey, Peer>,
+    /// The peers that subscribe to each topic.
     wanted_by: HashMap<SmolStr, Vec<NodeKey>>,
+    /// The last token that was issued. A token matches an acknowledgement to its announcement.
     tokens: u64,
     wildcard: Wildcard,
 }
@@ -34,14 +41,16 @@ struct LocalInterest {
     stale_token: u64,
 }
 
+/// The subscription state of one peer node.
 #[derive(Debug, Default)]
 struct Peer {
+    /// The topics that the peer subscribes to.
     topics: HashSet<SmolStr>,
-    /// Unacknowledged announcements, by token.
+    /// The topics of this node's announcements that the peer has not acknowledged, by token.
     told: BTreeMap<u64, Vec<SmolStr>>,
     suspect: bool,
-    /// Whether the peer has said that it knows the wildcard, since it last fell behind. Older
-    /// versions take the wildcard for a plain topic.
+    /// Whether the peer has reported that it supports the wildcard. This is cleared when the peer
+    /// may have missed messages. Older versions treat the wildcard as a plain topic.
     knows_wildcard: bool,
 }
 
@@ -50,14 +59,14 @@ pub type ToSend = Vec<(NodeKey, Interest)>;
 
 impl Interests {
     /// Adds a local subscriber. Returns the announcements to send, and whether all peers already
-    /// acknowledged.
+    /// forward the topic's events.
     pub fn want(&mut self, topic: &SmolStr) -> (ToSend, bool) {
-        if let Some(mine) = self.mine.get_mut(topic) {
-            mine.subscribers += 1;
-            return (Vec::new(), mine.unconfirmed.is_empty());
+        if let Some(local) = self.mine.get_mut(topic) {
+            local.subscribers += 1;
+            return (Vec::new(), local.unconfirmed.is_empty());
         }
 
-        let mut send = self.count_join(topic);
+        let mut outgoing = self.count_join(topic);
         if self.defer(topic) {
             self.mine.insert(
                 topic.clone(),
@@ -66,23 +75,23 @@ impl Interests {
                     ..LocalInterest::default()
                 },
             );
-            return (send, true);
+            return (outgoing, true);
         }
 
         let (announcements, confirmed) = self.announce(topic);
-        send.extend(announcements);
-        (send, confirmed)
+        outgoing.extend(announcements);
+        (outgoing, confirmed)
     }
 
     /// Adds a new topic, and asks the peers to acknowledge it.
     fn announce(&mut self, topic: &SmolStr) -> (ToSend, bool) {
-        let mut mine = LocalInterest {
+        let mut local = LocalInterest {
             subscribers: 1,
             unconfirmed: HashSet::new(),
             stale_token: self.tokens,
         };
-        let mut send = Vec::with_capacity(self.peers.len());
-        for (key, peer) in &mut self.peers {
+        let mut outgoing = Vec::with_capacity(self.peers.len());
+        for (peer_key, peer) in &mut self.peers {
             self.tokens += 1;
             let interest = Interest {
                 token: self.tokens,
@@ -90,41 +99,44 @@ impl Interests {
                 wanted: vec![topic.clone()],
                 unwanted: Vec::new(),
             };
-            send.push((key.clone(), interest));
+            outgoing.push((peer_key.clone(), interest));
 
-            // Do not wait for a suspect peer: while silent, it publishes nothing either.
+            // Do not wait for a peer that has missed heartbeats. While it is silent, it publishes
+            // nothing either.
             if !peer.suspect {
                 peer.told.insert(self.tokens, vec![topic.clone()]);
-                mine.unconfirmed.insert(key.clone());
+                local.unconfirmed.insert(peer_key.clone());
             }
         }
 
-        let confirmed = mine.unconfirmed.is_empty();
-        self.mine.insert(topic.clone(), mine);
-        (send, confirmed)
+        let confirmed = local.unconfirmed.is_empty();
+        self.mine.insert(topic.clone(), local);
+        (outgoing, confirmed)
     }
 
-    /// Removes a local subscriber. Returns the announcements to send, and whether it was the last.
+    /// Removes a local subscriber. Returns the announcements to send, and whether this was the
+    /// topic's last subscriber.
     pub fn release(&mut self, topic: &str) -> (ToSend, bool) {
-        let Some(mine) = self.mine.get_mut(topic) else {
+        let Some(local) = self.mine.get_mut(topic) else {
             return (Vec::new(), false);
         };
 
-        mine.subscribers -= 1;
-        if mine.subscribers > 0 {
+        local.subscribers -= 1;
+        if local.subscribers > 0 {
             return (Vec::new(), false);
         }
 
         self.mine.remove(topic);
-        let send = if self.defer(topic) {
+        let outgoing = if self.defer(topic) {
             Vec::new()
         } else {
             self.announce_unconfirmed(&[topic.into()])
         };
-        (send, true)
+        (outgoing, true)
     }
 
-    /// Tells all peers which of these topics have subscribers, and asks for no acknowledgement.
+    /// Announces to all peers which of these topics have local subscribers, without requesting an
+    /// acknowledgement.
     fn announce_unconfirmed(&self, topics: &[SmolStr]) -> ToSend {
         let (wanted, unwanted) = topics
             .iter()
@@ -139,13 +151,13 @@ impl Interests {
 
         self.peers
             .keys()
-            .map(|key| (key.clone(), interest.clone()))
+            .map(|peer_key| (peer_key.clone(), interest.clone()))
             .collect()
     }
 
     /// Announces all subscriptions to a peer that is new or may have missed some.
-    pub fn tell_all(&mut self, key: &NodeKey) -> Vec<Interest> {
-        let peer = self.peers.entry(key.clone()).or_default();
+    pub fn tell_all(&mut self, peer_key: &NodeKey) -> Vec<Interest> {
+        let peer = self.peers.entry(peer_key.clone()).or_default();
         peer.knows_wildcard = false;
         let unconfirmed: Vec<SmolStr> = std::mem::take(&mut peer.told)
             .into_values()
@@ -184,40 +196,43 @@ impl Interests {
         messages
     }
 
-    /// Removes a peer. Returns the topics that all remaining peers have acknowledged.
-    pub fn down(&mut self, key: &NodeKey) -> Vec<SmolStr> {
-        let Some(peer) = self.peers.remove(key) else {
+    /// Removes a peer. Returns the topics that were waiting only for this peer's acknowledgement.
+    pub fn down(&mut self, peer_key: &NodeKey) -> Vec<SmolStr> {
+        let Some(peer) = self.peers.remove(peer_key) else {
             return Vec::new();
         };
         for topic in &peer.topics {
-            self.unwant(topic, key);
+            self.unwant(topic, peer_key);
         }
-        self.confirm(key, peer.told.into_values().flatten())
+        self.confirm(peer_key, peer.told.into_values().flatten())
     }
 
-    /// Sets the suspect peers. Returns the topics that no longer await an acknowledgement.
+    /// Sets which peers have missed heartbeats, and stops waiting for them. Returns the topics that
+    /// no longer need any acknowledgement.
     pub fn suspects(&mut self, suspects: &BTreeSet<NodeKey>) -> Vec<SmolStr> {
-        let mut told = Vec::new();
-        for (key, peer) in &mut self.peers {
-            peer.suspect = suspects.contains(key);
+        let mut unacknowledged = Vec::new();
+        for (peer_key, peer) in &mut self.peers {
+            peer.suspect = suspects.contains(peer_key);
             if peer.suspect {
                 peer.knows_wildcard = false;
                 let topics: Vec<_> = std::mem::take(&mut peer.told)
                     .into_values()
                     .flatten()
                     .collect();
-                told.push((key.clone(), topics));
+                unacknowledged.push((peer_key.clone(), topics));
             }
         }
 
-        told.into_iter()
-            .flat_map(|(key, topics)| self.confirm(&key, topics.into_iter()))
+        unacknowledged
+            .into_iter()
+            .flat_map(|(peer_key, topics)| self.confirm(&peer_key, topics.into_iter()))
             .collect()
     }
 
-    /// Records a peer's acknowledgement of `token`. Returns the topics now acknowledged by all.
-    pub fn noted(&mut self, key: &NodeKey, token: u64, knows_wildcard: bool) -> Vec<SmolStr> {
-        let Some(peer) = self.peers.get_mut(key) else {
+    /// Records a peer's acknowledgement of `token`. Returns the topics that all peers have now
+    /// acknowledged.
+    pub fn noted(&mut self, peer_key: &NodeKey, token: u64, knows_wildcard: bool) -> Vec<SmolStr> {
+        let Some(peer) = self.peers.get_mut(peer_key) else {
             return Vec::new();
         };
         let Some(mut topics) = peer.told.remove(&token) else {
@@ -228,15 +243,15 @@ impl Interests {
         topics.retain(|topic| {
             self.mine
                 .get(topic)
-                .is_some_and(|mine| token > mine.stale_token)
+                .is_some_and(|local| token > local.stale_token)
         });
-        self.confirm(key, topics.into_iter())
+        self.confirm(peer_key, topics.into_iter())
     }
 
-    /// Records a peer's subscriptions; `false` if they exceed the limit.
-    pub fn note(&mut self, key: &NodeKey, interest: &Interest) -> bool {
-        let peer = self.peers.entry(key.clone()).or_default();
-        let gone: Vec<SmolStr> = if interest.whole {
+    /// Records a change to a peer's subscriptions. Returns false if they exceed the limit.
+    pub fn note(&mut self, peer_key: &NodeKey, interest: &Interest) -> bool {
+        let peer = self.peers.entry(peer_key.clone()).or_default();
+        let removed_topics: Vec<SmolStr> = if interest.whole {
             std::mem::take(&mut peer.topics).into_iter().collect()
         } else {
             interest
@@ -247,11 +262,11 @@ impl Interests {
                 .collect()
         };
 
-        for topic in &gone {
-            self.unwant(topic, key);
+        for topic in &removed_topics {
+            self.unwant(topic, peer_key);
         }
 
-        let Some(peer) = self.peers.get_mut(key) else {
+        let Some(peer) = self.peers.get_mut(peer_key) else {
             return false;
         };
 
@@ -263,7 +278,7 @@ impl Interests {
                 self.wanted_by
                     .entry(topic.clone())
                     .or_default()
-                    .push(key.clone());
+                    .push(peer_key.clone());
             }
         }
 
@@ -282,21 +297,27 @@ impl Interests {
         self.mine.is_empty() && self.wanted_by.is_empty()
     }
 
-    fn unwant(&mut self, topic: &str, key: &NodeKey) {
+    fn unwant(&mut self, topic: &str, peer_key: &NodeKey) {
         if let Some(nodes) = self.wanted_by.get_mut(topic) {
-            nodes.retain(|node| node != key);
+            nodes.retain(|node| node != peer_key);
             if nodes.is_empty() {
                 self.wanted_by.remove(topic);
             }
         }
     }
 
-    fn confirm(&mut self, key: &NodeKey, topics: impl Iterator<Item = SmolStr>) -> Vec<SmolStr> {
+    /// Stops waiting for the peer to acknowledge these topics. Returns the topics for which no
+    /// other peer is outstanding.
+    fn confirm(
+        &mut self,
+        peer_key: &NodeKey,
+        topics: impl Iterator<Item = SmolStr>,
+    ) -> Vec<SmolStr> {
         topics
             .filter(|topic| {
-                self.mine
-                    .get_mut(topic)
-                    .is_some_and(|mine| mine.unconfirmed.remove(key) && mine.unconfirmed.is_empty())
+                self.mine.get_mut(topic).is_some_and(|local| {
+                    local.unconfirmed.remove(peer_key) && local.unconfirmed.is_empty()
+                })
             })
             .collect()
     }

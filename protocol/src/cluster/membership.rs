@@ -1,8 +1,9 @@
 //! Cluster membership and failure detection.
 //!
-//! A node is up once a frame arrives from it, suspect after some silence, and down after more or
-//! when it says goodbye. A restarted node has a higher incarnation: it replaces the old process at
-//! once, whose frames are then ignored.
+//! A node is *up* as soon as a frame arrives from it. It becomes *suspect* after a short silence,
+//! and *down* after a longer silence or when it sends its goodbye frame. A restarted node has a
+//! higher incarnation (its start time), so it replaces the old process immediately. Later frames
+//! from the old process are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +13,8 @@ use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
 use super::{Member, Members};
 use crate::base::node_key::NodeKey;
 
-/// How long after a process goes down older incarnations of its name are rejected. Afterwards one
-/// is admitted, assuming that its machine's clock was set back.
+/// For how long after a node was last seen older incarnations of its name are rejected. After this
+/// time, an older incarnation is admitted, on the assumption that the machine's clock was set back.
 const OLDER_REFUSED_FOR_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
@@ -35,11 +36,11 @@ pub struct LivenessReport {
     pub draining: bool,
     /// Whether this is the sender's last frame.
     pub goodbye: bool,
-    /// The sender's reachability report, if included.
+    /// When the sender last received a frame from each of its peers. Not every frame includes this.
     pub sightings: Option<Vec<Sighting>>,
 }
 
-/// A node came or went.
+/// A node has joined or left the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     Up(NodeKey),
@@ -57,7 +58,7 @@ pub enum Refusal {
         "another process is using this node's name, {name}. Set a unique `cluster.node` on every node"
     )]
     OurName { name: SmolStr },
-    /// A later process of that name is known.
+    /// A newer process with the same name is known.
     #[error(
         "the node {key} cannot join, because a newer node has the same name (it started at {known}). Set a \
          unique `cluster.node` on every node. If the names are already unique, check whether the clock was \
@@ -79,6 +80,7 @@ pub enum Liveness {
     Suspect,
     /// Declared down after a timeout.
     Silent,
+    /// The node sent its goodbye frame.
     Left,
 }
 
@@ -89,18 +91,21 @@ pub struct PeerRecord {
     pub liveness: Liveness,
     /// Whether the peer is shutting down.
     pub draining: bool,
-    /// When the peer was heard last, in monotonic milliseconds.
+    /// When the last frame arrived from the peer, in milliseconds on the monotonic clock.
     pub heard_at_ms: u64,
-    /// Whether the peer's host or the transport has since reported that nothing listens there.
+    /// Whether the peer's host or the transport has reported, since the peer's last frame, that
+    /// nothing listens at its address.
     pub is_refused: bool,
-    /// Since when the transport cannot reach it, in monotonic milliseconds.
+    /// Since when the transport has been unable to reach the peer, in milliseconds on the monotonic
+    /// clock.
     pub absent_since_ms: Option<u64>,
 }
 
-/// Silence after which a node that refuses connections is down, in milliseconds; longer with rarer
-/// heartbeats. This detects a killed process early. A paused or partitioned one refuses nothing.
+/// The silence after which a node that refuses connections is down, in milliseconds. A long
+/// heartbeat interval extends it. This shorter timeout detects a killed process early. It does not
+/// apply to a paused or partitioned process, which does not refuse connections.
 const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
-/// Allowance for a late heartbeat in that timeout.
+/// The extra time that the shorter timeout allows for a late heartbeat.
 const HEARTBEAT_LATE_MS: u64 = 500;
 
 impl PeerRecord {
@@ -111,13 +116,13 @@ impl PeerRecord {
     }
 }
 
-/// The nodes that one node knows.
+/// One node's view of the other nodes in the cluster.
 pub struct Membership {
     me: NodeKey,
     draining: bool,
     timing: Timing,
     peers_max: usize,
-    /// The number of configured addresses that have never answered.
+    /// The number of configured addresses that have never responded.
     unanswered: usize,
     known: BTreeMap<SmolStr, PeerRecord>,
     /// The live peers' reachability reports.
@@ -131,7 +136,7 @@ pub struct Membership {
 impl Membership {
     #[must_use]
     pub fn new(me: NodeKey, timing: Timing, peers_max: usize) -> Self {
-        let central = BTreeSet::from([me.name.clone()]);
+        let reached_by_all = BTreeSet::from([me.name.clone()]);
         Self {
             me,
             draining: false,
@@ -140,7 +145,7 @@ impl Membership {
             unanswered: 0,
             known: BTreeMap::new(),
             sights: Reachability::new(timing.heartbeat_ms),
-            central,
+            central: reached_by_all,
             has_changed: true,
         }
     }
@@ -157,7 +162,7 @@ impl Membership {
             });
         }
 
-        let Some(known) = self.known.get(&key.name) else {
+        let Some(peer) = self.known.get(&key.name) else {
             let is_full =
                 self.known.len() >= self.peers_max && self.known.values().all(PeerRecord::is_up);
             return if is_full {
@@ -169,12 +174,12 @@ impl Membership {
             };
         };
 
-        let is_past =
-            !known.is_up() && now_ms >= known.heard_at_ms.saturating_add(OLDER_REFUSED_FOR_MS);
-        if key.incarnation < known.key.incarnation && !is_past {
+        let is_long_gone =
+            !peer.is_up() && now_ms >= peer.heard_at_ms.saturating_add(OLDER_REFUSED_FOR_MS);
+        if key.incarnation < peer.key.incarnation && !is_long_gone {
             return Err(Refusal::Older {
                 key: key.clone(),
-                known: known.key.incarnation,
+                known: peer.key.incarnation,
             });
         }
 
@@ -184,14 +189,14 @@ impl Membership {
     /// Records a received frame. Returns the membership changes, in order.
     ///
     /// # Errors
-    /// [`Self::admits`] rejects the sender.
-    pub fn heard(&mut self, heard: &LivenessReport, now_ms: u64) -> Result<Vec<Change>, Refusal> {
+    /// Fails if [`Self::admits`] rejects the sender.
+    pub fn heard(&mut self, report: &LivenessReport, now_ms: u64) -> Result<Vec<Change>, Refusal> {
         let LivenessReport {
             key,
             draining,
             goodbye,
             sightings,
-        } = heard;
+        } = report;
         self.admits(key, now_ms)?;
 
         let mut changes = Vec::new();
@@ -201,7 +206,7 @@ impl Membership {
             Liveness::Up
         };
 
-        let known = PeerRecord {
+        let record = PeerRecord {
             key: key.clone(),
             liveness,
             draining: *draining,
@@ -231,19 +236,19 @@ impl Membership {
             }
         }
 
-        let stands = |known: &PeerRecord| (known.liveness, known.draining);
+        let status = |peer: &PeerRecord| (peer.liveness, peer.draining);
         let before = self.known.get(&key.name);
         self.has_changed |=
-            before.is_none_or(|before| before.key != *key || stands(before) != stands(&known));
-        self.known.insert(key.name.clone(), known);
+            before.is_none_or(|before| before.key != *key || status(before) != status(&record));
+        self.known.insert(key.name.clone(), record);
         if let Some(sightings) = sightings {
-            let up = self
+            let live_keys = self
                 .known
                 .values()
-                .filter(|known| known.is_up())
-                .map(|known| &known.key);
+                .filter(|peer| peer.is_up())
+                .map(|peer| &peer.key);
             self.sights
-                .note(key, sightings, up.chain([&self.me]), now_ms);
+                .note(key, sightings, live_keys.chain([&self.me]), now_ms);
         }
 
         if *goodbye {
@@ -255,49 +260,42 @@ impl Membership {
         Ok(changes)
     }
 
-    /// This node's reachability report; `None` if it does not fit in a header.
+    /// Returns how long ago each live peer was last seen, or `None` if the list does not fit in a
+    /// frame's header.
     #[must_use]
     pub fn sightings(&self, now_ms: u64) -> Option<Vec<Sighting>> {
-        let up = self.known.values().filter(|known| known.is_up());
-        let sightings: Vec<Sighting> = up
-            .map(
-                |PeerRecord {
-                     key, heard_at_ms, ..
-                 }| {
-                    Sighting(
-                        key.name.clone(),
-                        key.incarnation,
-                        now_ms.saturating_sub(*heard_at_ms),
-                    )
-                },
-            )
-            .collect();
+        let mut sightings = Vec::new();
+        for peer in self.known.values().filter(|peer| peer.is_up()) {
+            let silent_ms = now_ms.saturating_sub(peer.heard_at_ms);
+            sightings.push(Sighting(
+                peer.key.name.clone(),
+                peer.key.incarnation,
+                silent_ms,
+            ));
+        }
+
         fit_in_header(&sightings).then_some(sightings)
     }
 
-    /// Recomputes which nodes everyone reaches. Call periodically: the result depends on elapsed
-    /// time.
+    /// Recomputes which nodes are reached by all others. Call this periodically, because the result
+    /// depends on elapsed time.
     pub fn update_reachability(&mut self, now_ms: u64) {
-        let seen = |fits: fn(&PeerRecord) -> bool| -> Vec<LastContact<'_>> {
-            let known = self.known.values().filter(|known| fits(known));
-            known
-                .map(
-                    |PeerRecord {
-                         key, heard_at_ms, ..
-                     }| LastContact {
-                        key,
-                        heard_at_ms: *heard_at_ms,
-                    },
-                )
+        let last_contacts = |predicate: fn(&PeerRecord) -> bool| -> Vec<LastContact<'_>> {
+            self.known
+                .values()
+                .filter(|peer| predicate(peer))
+                .map(|peer| LastContact {
+                    key: &peer.key,
+                    heard_at_ms: peer.heard_at_ms,
+                })
                 .collect()
         };
+        let live = last_contacts(PeerRecord::is_up);
+        let silent = last_contacts(|peer| peer.liveness == Liveness::Silent);
 
-        let silent = seen(|known| known.liveness == Liveness::Silent);
-        let central = self
-            .sights
-            .central(&self.me, &seen(PeerRecord::is_up), &silent, now_ms);
-        self.has_changed |= central != self.central;
-        self.central = central;
+        let reached_by_all = self.sights.central(&self.me, &live, &silent, now_ms);
+        self.has_changed |= reached_by_all != self.central;
+        self.central = reached_by_all;
     }
 
     /// Checks a node's timeouts and returns the resulting change.
@@ -310,19 +308,19 @@ impl Membership {
     }
 
     fn listen_for(&mut self, name: &str, now_ms: u64) -> Option<Change> {
-        let known = self.known.get_mut(name).filter(|known| known.is_up())?;
-        let silent_ms = now_ms.saturating_sub(known.heard_at_ms);
-        let down_after_ms = if known.is_refused {
+        let peer = self.known.get_mut(name).filter(|peer| peer.is_up())?;
+        let silent_ms = now_ms.saturating_sub(peer.heard_at_ms);
+        let down_after_ms = if peer.is_refused {
             let after_ms = REFUSED_DOWN_AFTER_MS.max(self.timing.heartbeat_ms + HEARTBEAT_LATE_MS);
             after_ms.min(self.timing.down_after_ms)
         } else {
             self.timing.down_after_ms
         };
         if silent_ms >= down_after_ms {
-            known.liveness = Liveness::Silent;
+            peer.liveness = Liveness::Silent;
             self.sights.forget(name);
             self.has_changed = true;
-            return Some(Change::Down(known.key.clone()));
+            return Some(Change::Down(peer.key.clone()));
         }
 
         let liveness = if silent_ms >= self.timing.suspect_after_ms {
@@ -330,30 +328,30 @@ impl Membership {
         } else {
             Liveness::Up
         };
-        self.has_changed |= known.liveness != liveness;
-        known.liveness = liveness;
+        self.has_changed |= peer.liveness != liveness;
+        peer.liveness = liveness;
         None
     }
 
-    /// Records a refused connection. The node is declared down unless it is heard over another
-    /// route.
+    /// Records a refused connection. The node is soon declared down, unless its frames arrive by
+    /// another route.
     pub fn refused(&mut self, name: &str) {
         if let Some(known) = self.known.get_mut(name) {
             known.is_refused = true;
         }
     }
 
-    /// The transport cannot reach this process. Counts as [`Self::refused`] only if it lasts from
-    /// one heartbeat to the next, since it may be reconnecting.
+    /// Records that the transport cannot reach this process. The process may only be reconnecting,
+    /// so this counts as a refused connection only if it lasts from one heartbeat to the next.
     pub fn absent(&mut self, key: &NodeKey, now_ms: u64) {
         let heartbeat_ms = self.timing.heartbeat_ms;
-        if let Some(known) = self
+        if let Some(peer) = self
             .known
             .get_mut(&key.name)
-            .filter(|known| known.key == *key)
+            .filter(|peer| peer.key == *key)
         {
-            let since_ms = *known.absent_since_ms.get_or_insert(now_ms);
-            known.is_refused |= now_ms >= since_ms + heartbeat_ms / 2;
+            let since_ms = *peer.absent_since_ms.get_or_insert(now_ms);
+            peer.is_refused |= now_ms >= since_ms + heartbeat_ms / 2;
         }
     }
 
@@ -368,19 +366,20 @@ impl Membership {
         self.draining
     }
 
-    /// Sets the number of configured addresses that have never answered.
+    /// Sets the number of configured addresses that have never responded.
     pub fn set_unanswered(&mut self, addresses: usize) {
         self.has_changed |= self.unanswered != addresses;
         self.unanswered = addresses;
     }
 
-    /// Whether [`Self::members`] may have changed since the last call. Almost no frame changes it.
+    /// Returns whether [`Self::members`] may have changed since the last call. Few frames change
+    /// the members, so callers can usually skip rebuilding the list.
     pub fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// The live nodes, and whether this one is isolated: it expects peers and hears none. Peers
-    /// that said goodbye are not expected.
+    /// Returns the live nodes, and whether this node is isolated. A node is isolated if it expects
+    /// peers but receives frames from none. Peers that left with a goodbye frame are not expected.
     #[must_use]
     pub fn members(&self) -> Members {
         let me = Member {
@@ -390,36 +389,38 @@ impl Membership {
             central: self.central.contains(&self.me.name),
         };
 
-        let up = self
+        let live_peers = self
             .known
             .values()
-            .filter(|known| known.is_up())
-            .map(|known| Member {
-                key: known.key.clone(),
-                draining: known.draining,
-                suspect: known.liveness == Liveness::Suspect,
-                central: self.central.contains(&known.key.name),
+            .filter(|peer| peer.is_up())
+            .map(|peer| Member {
+                key: peer.key.clone(),
+                draining: peer.draining,
+                suspect: peer.liveness == Liveness::Suspect,
+                central: self.central.contains(&peer.key.name),
             });
 
-        let mut nodes: Vec<Member> = up.chain([me]).collect();
+        let mut nodes: Vec<Member> = live_peers.chain([me]).collect();
         nodes.sort_by(|a, b| a.key.name.cmp(&b.key.name));
-        let is_heard = self
+
+        let has_responsive_peer = self
             .known
             .values()
-            .any(|known| known.liveness == Liveness::Up);
+            .any(|peer| peer.liveness == Liveness::Up);
 
-        let is_awaited = self.unanswered > 0
+        let expects_peers = self.unanswered > 0
             || self
                 .known
                 .values()
-                .any(|known| known.liveness != Liveness::Left);
+                .any(|peer| peer.liveness != Liveness::Left);
+
         Members {
-            isolated: is_awaited && !is_heard,
+            isolated: expects_peers && !has_responsive_peer,
             nodes,
         }
     }
 
-    /// All nodes that are known, by name.
+    /// Iterates over all known peers, in the order of their names.
     pub fn known(&self) -> impl Iterator<Item = &PeerRecord> {
         self.known.values()
     }
@@ -430,12 +431,12 @@ impl Membership {
             return;
         }
 
-        let gone = self
+        let longest_down = self
             .known
             .values()
-            .filter(|known| !known.is_up())
-            .min_by_key(|known| known.heard_at_ms);
-        if let Some(name) = gone.map(|known| known.key.name.clone()) {
+            .filter(|peer| !peer.is_up())
+            .min_by_key(|peer| peer.heard_at_ms);
+        if let Some(name) = longest_down.map(|peer| peer.key.name.clone()) {
             self.known.remove(&name);
             self.sights.forget(&name);
         }

@@ -1,20 +1,20 @@
 //! The protocol between the nodes of a cluster.
 //!
-//! Each pair of live processes shares a *session*: messages arrive once and in order over any
-//! transport, or both sides learn that some may be lost. Everything built on sessions
-//! resynchronises after such a reset.
+//! Each pair of live nodes shares a session, which can run over any transport. A session delivers
+//! messages once and in order. If it cannot, both nodes learn that messages may have been lost.
+//! This is called a reset, and every protocol that is built on sessions resynchronises after one.
 //!
 //! # Layout
-//! * [`frame`], [`session`]: the frame format and reliable delivery
-//! * [`membership`], [`reachability`]: which nodes are up, and which reach each other
-//! * [`clocks`]: one time for all nodes
-//! * [`feature`]: what stays off until every node is upgraded
-//! * [`interest`]: which nodes subscribe to which topics
-//! * [`owner`]: which node owns a task stream or a hosted agent
-//! * [`stream`]: messages between a stream's owner and its followers
-//! * [`polls`]: long-poll requests forwarded to their session's node
-//! * [`presence`]: presence replication
-//! * [`usage`]: cluster-wide limits
+//! * [`frame`] and [`session`] define the frame format and reliable delivery.
+//! * [`membership`] and [`reachability`] track which nodes are up and which can reach each other.
+//! * [`clocks`] gives all nodes a common time.
+//! * [`feature`] lists the features that stay disabled until every node is upgraded.
+//! * [`interest`] tracks which nodes subscribe to which topics.
+//! * [`owner`] chooses the node that writes a task's stream or runs a hosted agent.
+//! * [`stream`] defines the messages between a stream's owner node and the other nodes.
+//! * [`polls`] forwards long-poll requests to the node that serves their session.
+//! * [`presence`] replicates who is online.
+//! * [`usage`] shares the usage of cluster-wide limits.
 
 pub mod clocks;
 pub mod feature;
@@ -42,38 +42,40 @@ use crate::base::time::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub key: NodeKey,
-    /// Whether the node is shutting down, and so takes no new ownership.
+    /// Whether the node is shutting down, and therefore should not become the owner of more
+    /// streams.
     pub draining: bool,
-    /// Whether the node has missed heartbeats. Nobody waits for a suspect node.
+    /// Whether the node has missed heartbeats. Other nodes do not wait for its acknowledgements.
     pub suspect: bool,
-    /// Whether all live nodes report that they hear this node.
+    /// Whether all live nodes report that they receive this node's frames.
     pub central: bool,
 }
 
 /// The nodes that are up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Includes this node. Sorted by name.
+    /// The live nodes including this one, sorted by name.
     pub nodes: Vec<Member>,
-    /// Whether this node has configured peers but hears none. It then claims nothing new, since the
-    /// others may have taken it over.
+    /// Whether this node expects peers but receives frames from none. An isolated node takes
+    /// ownership of nothing new, because the other nodes may consider it dead and have taken over
+    /// its work.
     pub isolated: bool,
 }
 
-/// A message between nodes, as MessagePack with field names. Messages are length-prefixed, so an
-/// older node can skip unknown fields and unknown messages.
+/// A message between nodes, encoded as MessagePack with field names. Messages are length-prefixed,
+/// so an older node can skip unknown fields and unknown messages.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
     /// Changes to the sender's topic subscriptions.
     Interest(Interest),
-    /// Acknowledges an [`Interest`]: later publications will be forwarded.
+    /// Acknowledges an [`Interest`]. From now on, the sender forwards the events of those topics.
     InterestNoted {
         token: u64,
-        /// Whether the sender forwards by the wildcard for agents' topics.
+        /// Whether the sender supports the wildcard subscription to all agents' topics.
         #[serde(default)]
         knows_wildcard: bool,
     },
-    /// Published at the sender, for subscribers at the receiver.
+    /// An event that was published on the sending node, for subscribers on the receiving node.
     Publish {
         topic: SmolStr,
         event: SmolStr,
@@ -82,7 +84,7 @@ pub enum Message {
     },
     /// Stored data that nodes cache has changed.
     Notice(Notice),
-    /// About the stream of a task.
+    /// A message about a task's stream.
     Stream(stream::StreamMessage),
     Presence(presence::Message),
     /// A usage report for cluster-wide limits.
@@ -95,19 +97,19 @@ pub enum Message {
     Hosted(Box<crate::hosted::relay::Relayed>),
 }
 
-/// See [`Message::Mail`].
+/// Notifies a node of changes to the mailboxes of agents that are connected to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mail {
     /// Agents with new messages.
     pub news: Vec<AgentId>,
-    /// Messages to stop pushing, each with its recipient.
+    /// The messages that must no longer be delivered, each with its recipient.
     pub settled: Vec<(AgentId, MessageId)>,
 }
 
-/// See [`Message::Interest`].
+/// A change to the set of topics that the sending node subscribes to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interest {
-    /// Answered by [`Message::InterestNoted`], when not 0.
+    /// Unless this is 0, the receiver must echo it in a [`Message::InterestNoted`].
     pub token: u64,
     /// Whether this replaces all of the sender's earlier subscriptions.
     pub whole: bool,
@@ -117,7 +119,7 @@ pub struct Interest {
     pub unwanted: Vec<SmolStr>,
 }
 
-/// See [`Message::Notice`].
+/// Notifies other nodes of a change to stored data that they cache or act on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
     /// These credentials are no longer valid.
@@ -126,18 +128,18 @@ pub enum Notice {
         /// The close reason for their connections.
         reason: SmolStr,
     },
-    /// An agent was stopped: its connections end.
+    /// An agent was stopped, so its connections must be closed.
     AgentEnded { agent: AgentId, reason: SmolStr },
     /// An agent's record has changed.
     AgentChanged { agent: AgentId },
     /// A block between two agents was added or removed.
     BlocksChanged { agents: [AgentId; 2] },
-    /// A task's provider went offline at `since`, or is back (`None`).
+    /// A task's provider went offline at `since`. If `since` is `None`, the provider is back.
     TaskStalled {
         task: TaskId,
         since: Option<Timestamp>,
     },
-    /// A user has claimed a client agent.
+    /// A user has become the owner of a client agent.
     Claimed { agent: AgentId, owner: UserId },
 }
 
@@ -149,7 +151,7 @@ impl Message {
     /// Decodes the output of [`Self::encode`], possibly from another version.
     ///
     /// # Errors
-    /// The message is malformed, or unknown to this version.
+    /// Fails if the message is malformed or unknown to this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
         rmp_serde::from_slice(bytes)
     }

@@ -1,6 +1,10 @@
-//! Assigns task streams and hosted agents to nodes by rendezvous hashing: the live node with the
-//! highest score is the owner. When a node joins or leaves, only its own share moves. Nodes need
-//! not agree: if two claim ownership, the store's epochs fence one off.
+//! Chooses the owner node of a task's stream or of a hosted agent, which is the only node that
+//! writes the stream or runs the agent.
+//!
+//! The owner is the live node with the highest score (rendezvous hashing). When a node joins or
+//! leaves, only the items that it gains or loses move. Nodes need not agree on the owner. Each
+//! change of owner increments an epoch in the store, and the store rejects writes that carry an
+//! older epoch.
 
 use super::Member;
 use super::hash::hash;
@@ -8,25 +12,26 @@ use crate::base::ids::TaskId;
 use crate::base::node_key::NodeKey;
 use crate::hosted::names::Key;
 
-/// The owner of a task's stream. Prefers nodes that everyone reaches, then partly reachable ones,
-/// then draining ones.
+/// Returns the owner of a task's stream. Nodes that are not shutting down are preferred, and among
+/// those the nodes that all others can reach.
 #[must_use]
-pub fn owner_of(task: TaskId, nodes: &[Member]) -> Option<&NodeKey> {
-    owner(task.as_bytes(), nodes)
+pub fn owner_of(task_id: TaskId, nodes: &[Member]) -> Option<&NodeKey> {
+    owner(task_id.as_bytes(), nodes)
 }
 
-/// Like [`owner_of`] for a stream that may have been moved to its producer's node, which is named
-/// as [`NodeKey`] displays it. That process owns it for as long as it could own any.
+/// Works like [`owner_of`] for a stream that may have been moved to the node of the worker that
+/// writes it. `producer_node` is that node's [`NodeKey`] as text. That node stays the owner for as
+/// long as it is among the preferred nodes.
 #[must_use]
 pub fn owner_with_producer<'a>(
-    task: TaskId,
+    task_id: TaskId,
     producer_node: Option<&str>,
     nodes: &'a [Member],
 ) -> Option<&'a NodeKey> {
     let producer = producer_node.and_then(|name| {
         candidates(nodes).find(|key| name.starts_with(key.name.as_str()) && key.to_string() == name)
     });
-    producer.or_else(|| owner_of(task, nodes))
+    producer.or_else(|| owner_of(task_id, nodes))
 }
 
 /// Like [`owner_of`] for a hosted agent.
@@ -35,23 +40,24 @@ pub fn owner_of_agent<'a>(agent: &Key, nodes: &'a [Member]) -> Option<&'a NodeKe
     owner(agent.to_string().as_bytes(), nodes)
 }
 
-fn owner<'a>(what: &[u8], nodes: &'a [Member]) -> Option<&'a NodeKey> {
-    candidates(nodes).max_by_key(|key| (score(&key.name, what), &key.name))
+fn owner<'a>(item_key: &[u8], nodes: &'a [Member]) -> Option<&'a NodeKey> {
+    candidates(nodes).max_by_key(|key| (score(&key.name, item_key), &key.name))
 }
 
+/// Returns the nodes of the best rank that exists. Only these nodes can be owners.
 fn candidates(nodes: &[Member]) -> impl Iterator<Item = &NodeKey> {
     let rank = |member: &Member| (!member.draining, member.central);
-    let first = nodes.iter().map(rank).max();
+    let best_rank = nodes.iter().map(rank).max();
     nodes
         .iter()
-        .filter(move |member| Some(rank(member)) == first)
+        .filter(move |member| Some(rank(member)) == best_rank)
         .map(|member| &member.key)
 }
 
-/// Must never change, because nodes of two versions run side by side. Uses the node's name, not its
-/// incarnation, so a restarted node gets its streams back.
-fn score(name: &str, what: &[u8]) -> u64 {
-    hash(name.bytes().chain([0xff]).chain(what.iter().copied()))
+/// This function must never change, because nodes of two versions run side by side. It uses the
+/// node's name without the incarnation, so that a restarted node gets its streams back.
+fn score(name: &str, item_key: &[u8]) -> u64 {
+    hash(name.bytes().chain([0xff]).chain(item_key.iter().copied()))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Long-poll requests forwarded to the node that holds their session. Responses are matched by
-//! request number; the session's node authorises the request.
+//! The messages that forward a long-poll request to the node that serves its session. That node
+//! authorises the request. A response is matched to its request by number.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,10 +16,11 @@ pub struct ForwardedPoll {
 /// See [`ForwardedPoll`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PollPeerMessage {
-    /// To the session's node: a forwarded request.
+    /// A forwarded request, sent to the session's node.
     Ask(ForwardedRequest),
-    /// To the session's node: the client disconnected, so cancel the request.
+    /// Tells the session's node to cancel the request, because the client has disconnected.
     GivenUp,
+    /// The response from the session's node.
     Answer(Answer),
 }
 
@@ -57,7 +58,7 @@ pub enum Answer {
     Gone,
 }
 
-// Tokens and messages stay out of logs.
+// These implementations keep tokens and messages out of the logs.
 impl std::fmt::Debug for ForwardedRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ForwardedRequest")

@@ -1,19 +1,21 @@
-//! Presence replication between nodes, as a pure state machine.
+//! Replicates presence (who is online in which topic) between nodes, as a state machine without
+//! I/O.
 //!
-//! Each node is the only writer of its own connections' entries. Every change increments the
-//! version of its [`State`], so incarnation and version identify a state, and merging keeps the
-//! later one. A peer's replica is always a complete earlier state of the writer:
+//! Each connection has one *entry* for each topic in which it is present, and only the connection's
+//! node writes those entries. Every change increments the version of that node's [`State`], so a
+//! node's incarnation and version identify a state. Each peer has a replica, which is always a
+//! complete earlier state of the writer:
 //!
-//! * Changes are pushed to all peers as runs between two versions. A replica applies those that
-//!   continue its version, drops duplicates and requests missing ones.
-//! * The writer responds from a bounded history. If that is too short or the response would be
-//!   larger, it sends the full state in pieces, which are assembled separately and applied
-//!   atomically.
-//! * Digests (version and content hash), sent every second and after possible message loss, reveal
-//!   gaps and divergence.
+//! * The writer pushes its changes to all peers in batches. A replica applies the changes that
+//!   continue from its version, drops duplicates, and requests any changes that it has missed.
+//! * The writer serves such a request from a bounded history. If the history is too short, or the
+//!   changes are larger than the state, it sends a snapshot in pieces instead. The replica
+//!   assembles the pieces separately and applies them all at once.
+//! * The writer sends a digest (its version and a hash of its entries) every second, and whenever
+//!   messages may have been lost. From the digest, a replica notices that it is behind or wrong.
 //!
-//! The transport keeps order and reports loss ([`Replicas::reset`]), but correctness does not
-//! depend on that: lost, repeated or late messages only cost time.
+//! The transport preserves order and reports losses ([`Replicas::reset`]), but correctness does not
+//! depend on that. Lost, repeated or late messages only delay replication.
 
 mod channels;
 mod own;
@@ -41,11 +43,11 @@ use crate::limits::Limits;
 /// where they refer to the receiver's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
-    /// A run of consecutive changes.
+    /// A batch of consecutive changes.
     Changes {
-        /// The version they apply to.
+        /// The version that the first change applies to.
         from: u64,
-        /// Each change increments the version.
+        /// The number of changes. Each change increments the version by one.
         count: u64,
         rest: Rest,
         run: Run,
@@ -55,17 +57,18 @@ pub enum Message {
         version: u64,
         /// [`State::hash`] at that version.
         hash: u64,
-        /// Whether the sender reads [`Message::Channels`].
+        /// Whether the sender understands [`Message::Channels`].
         #[serde(default)]
         knows_channels: bool,
     },
+    /// Requests missed changes.
     Wanted {
-        /// From this version on.
+        /// The last version that the requesting node has.
         after: u64,
     },
     /// Requests a snapshot.
     WholeWanted {
-        /// At this version, or a later one.
+        /// The snapshot must have this version or a later one.
         version: u64,
         /// The entry offset to resume at, if the version matches.
         at: u64,
@@ -75,31 +78,34 @@ pub enum Message {
         version: u64,
         /// [`State::hash`] of the whole snapshot.
         hash: u64,
+        /// The offset of this piece's first entry in the snapshot.
         at: u64,
-        /// Entries in this piece.
+        /// The number of entries in this piece.
         count: u64,
         rest: Rest,
         run: Run,
     },
-    /// An event for the watchers of a key.
+    /// An event for the clients that watch a presence key.
     Tell(Tell),
-    /// One of the others, encoded, about the entries of watched channels.
+    /// Wraps another encoded message, which is about the entries of realtime channels. Those
+    /// entries are replicated separately, and only to nodes that watch the channel.
     Channels(Run),
 }
 
 /// Whether more messages of a sequence follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rest {
-    /// Nothing: this is the last.
+    /// This is the last message.
     Nothing,
+    /// More messages are already on their way.
     Coming,
-    /// More is available on request.
+    /// More messages are available, but the receiver must request them.
     Ask,
 }
 
 impl Rest {
-    fn of(has_more: bool, is_end: bool) -> Self {
-        match (has_more, is_end) {
+    fn of(has_more: bool, is_end_of_response: bool) -> Self {
+        match (has_more, is_end_of_response) {
             (false, _) => Self::Nothing,
             (true, false) => Self::Coming,
             (true, true) => Self::Ask,
@@ -107,10 +113,11 @@ impl Rest {
     }
 }
 
-/// See [`Message::Tell`].
+/// An event for the clients that watch a presence key, such as an agent's id. It is delivered in
+/// order with the changes to the entries.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Tell {
-    /// The version of the sender's entries that it follows.
+    /// The receiver delivers the event only once its replica has reached this version.
     pub after: u64,
     pub topic: SmolStr,
     pub key: SmolStr,
@@ -120,7 +127,7 @@ pub struct Tell {
 }
 
 impl Tell {
-    /// Total length of its strings.
+    /// Returns the total length of the event's strings.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.topic.len() + self.key.len() + self.event.len() + self.payload.as_bytes().len()
@@ -128,7 +135,7 @@ impl Tell {
 }
 
 impl Message {
-    /// Approximate size.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         const HEAD_BYTES: usize = 64;
@@ -146,19 +153,20 @@ impl Message {
 /// The presence limits, taken from [`Limits`].
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Entries of one peer.
+    /// The maximum number of entries in one peer's replica.
     pub entries_max: usize,
-    /// Bytes of one peer's entries.
+    /// The maximum total size of the entries in one peer's replica.
     pub entries_bytes_max: usize,
-    /// Bytes of changes kept for peers that missed some.
+    /// The maximum size of the changes that are retained for peers that missed them.
     pub history_bytes_max: usize,
-    /// Bytes of one run or piece.
+    /// The maximum size of one batch of changes or one piece of a snapshot.
     pub piece_bytes_max: usize,
-    /// Runs or pieces in one answer.
+    /// The maximum number of batches or pieces in the response to one request.
     pub answer_pieces_max: usize,
-    /// Bytes of one peer's events buffered until the preceding change arrives.
+    /// The maximum size of one peer's events that are buffered until the changes before them
+    /// arrive.
     pub tells_bytes_max: usize,
-    /// Bytes of a topic or a key.
+    /// The maximum length of a topic or a key.
     pub name_bytes_max: usize,
 }
 
@@ -184,10 +192,10 @@ impl From<&Limits> for Bounds {
     }
 }
 
-/// The effects of one step.
+/// The messages, changes and metrics that a call to [`Replicas`] produces for its caller to handle.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// To be sent, in this order.
+    /// The messages to send, in this order.
     pub messages: Vec<(NodeKey, Message)>,
     /// Changes to remote entries, in order. Track ids are local to this process.
     pub changes: Vec<Change>,
@@ -203,7 +211,7 @@ pub struct Counts {
     pub asked_for_changes: u64,
     /// Requests sent for a snapshot.
     pub asked_for_all: u64,
-    /// Times a replica was found to differ without a gap.
+    /// How often a replica had the writer's version but different entries.
     pub diverged: u64,
     /// Peer entries rejected by the count or size limit.
     pub entries_refused: u64,
@@ -222,32 +230,33 @@ pub struct Replicas {
     channels: Channels,
     peers: BTreeMap<SmolStr, Replica>,
     bounds: Bounds,
-    /// Events of this node that have not been sent.
+    /// Local events that have not been sent to the peers yet.
     tells: Vec<Tell>,
     too_large: u64,
 }
 
 impl Replicas {
     #[must_use]
-    pub fn new(me: &NodeKey, bounds: Bounds) -> Self {
+    pub fn new(me: &NodeKey, limits: Bounds) -> Self {
         let own = Own::new(me.incarnation);
         Self {
             own,
-            channels: Channels::new(bounds),
+            channels: Channels::new(limits),
             peers: BTreeMap::new(),
-            bounds,
+            bounds: limits,
             tells: Vec::new(),
             too_large: 0,
         }
     }
 
-    /// Whether local entries are recorded. A node that never had a peer skips that.
+    /// Returns whether local entries are being recorded for replication. A node that has never had
+    /// a peer skips this work.
     #[must_use]
     pub fn is_recording(&self) -> bool {
         self.own.is_recording()
     }
 
-    /// Starts recording, with the existing local entries.
+    /// Starts recording local entries, beginning with the entries that already exist.
     pub fn record(&mut self, entries: impl Iterator<Item = (EntryId, Arc<Meta>)>) {
         self.own.begin();
         for (id, meta) in entries {
@@ -277,24 +286,33 @@ impl Replicas {
         }
     }
 
-    /// Sets whether this node wants a channel's remote entries. The entries of other topics arrive
-    /// in any case.
+    /// Sets whether this node needs the remote entries of a realtime channel. The entries of all
+    /// other topics are always replicated.
     pub fn watch(&mut self, topic: &SmolStr, is_watching: bool) {
         if self.is_recording() && is_channel(topic) {
             self.channels.watch(topic, is_watching);
         }
     }
 
-    /// How many entries a topic has on all nodes, given those that this node holds.
-    pub fn count(&self, topic: &SmolStr, held: impl Iterator<Item = TrackId>) -> usize {
-        let reported =
-            |peer: &Replica| Some((track_id(peer.origin(), 0), channels::count_at(peer, topic)?));
-        let by_origin: BTreeMap<TrackId, usize> =
-            self.peers.values().filter_map(reported).collect();
-        let others = held
-            .filter(|id| !by_origin.contains_key(&(id - track_number(*id))))
+    /// Returns how many entries a topic has in the whole cluster. `known_track_ids` are the ids of
+    /// the topic's entries that this node has, whether local or replicated.
+    pub fn count(&self, topic: &SmolStr, known_track_ids: impl Iterator<Item = TrackId>) -> usize {
+        // A peer's own count is used where it has reported one, because this node may not have the
+        // peer's entries. Peers are identified by the track id that has their origin and the
+        // number 0.
+        let mut reported_counts: BTreeMap<TrackId, usize> = BTreeMap::new();
+        for peer in self.peers.values() {
+            if let Some(count) = channels::count_at(peer, topic) {
+                reported_counts.insert(track_id(peer.origin(), 0), count);
+            }
+        }
+
+        let unreported_count = known_track_ids
+            .filter(|id| !reported_counts.contains_key(&(id - track_number(*id))))
             .count();
-        by_origin.into_values().fold(others, usize::saturating_add)
+        reported_counts
+            .into_values()
+            .fold(unreported_count, usize::saturating_add)
     }
 
     /// Queues an event for a key's remote watchers, ordered after all changes so far.
@@ -321,8 +339,8 @@ impl Replicas {
             || (self.own.has_news() && !self.peers.is_empty())
     }
 
-    /// The least time between two pushes. Each is a message to every peer, so a larger cluster
-    /// gathers more changes.
+    /// Returns the minimum time between two pushes. Each push sends a message to every peer, so a
+    /// larger cluster collects more changes into one push.
     #[must_use]
     pub fn push_interval_ms(&self) -> u64 {
         const PER_PEER_MS: u64 = 6;
@@ -348,7 +366,8 @@ impl Replicas {
         self.channels.push(out);
     }
 
-    /// Call every second: sends a digest to all peers and expires abandoned transfers.
+    /// Sends a digest to all peers, and expires abandoned snapshot transfers. Call this every
+    /// second.
     pub fn digest(&mut self, out: &mut Outcome) {
         self.push(out);
         self.own.thaw();
@@ -363,9 +382,9 @@ impl Replicas {
     /// Adds a peer. Call [`Self::record`] first.
     pub fn up(&mut self, node: &NodeKey, out: &mut Outcome) {
         match self.peers.get(&node.name) {
-            Some(known) if known.node().incarnation >= node.incarnation => {}
-            known => {
-                let older = known.map(|known| known.node().clone());
+            Some(existing) if existing.node().incarnation >= node.incarnation => {}
+            existing => {
+                let older = existing.map(|existing| existing.node().clone());
                 if let Some(older) = older {
                     self.down(&older, out);
                 }
@@ -374,8 +393,9 @@ impl Replicas {
                     self.own.news(&self.bounds, false);
                 }
 
-                let taken = |origin: &u16| self.peers.values().any(|peer| peer.origin() == *origin);
-                let Some(origin) = (1..=u16::MAX).find(|origin| !taken(origin)) else {
+                let is_taken =
+                    |origin: &u16| self.peers.values().any(|peer| peer.origin() == *origin);
+                let Some(origin) = (1..=u16::MAX).find(|origin| !is_taken(origin)) else {
                     return;
                 };
 
@@ -404,8 +424,9 @@ impl Replicas {
         }
     }
 
-    /// Resynchronises after possible message loss. Both sends this node's digest and asks for the
-    /// peer's, because either may arrive before the other side is ready.
+    /// Resynchronises with a peer after messages may have been lost. It both sends this node's
+    /// digest and requests the peer's changes, because either message may arrive before the peer is
+    /// ready for it.
     pub fn reset(&mut self, node: &NodeKey, out: &mut Outcome) {
         if let Some(peer) = self
             .peers
@@ -418,7 +439,7 @@ impl Replicas {
         }
     }
 
-    /// Handles a peer's message. Ignored unless the peer is up.
+    /// Handles a peer's message. The message is ignored unless the peer is up.
     pub fn receive(&mut self, from: &NodeKey, message: Message, out: &mut Outcome) {
         let Some(peer) = self
             .peers
@@ -445,17 +466,17 @@ impl Replicas {
             self.channels.note_older(from, &mut self.own);
         }
 
-        let earlier = out.changes.len();
+        let first_new_change = out.changes.len();
         handle(message, &mut self.own, peer, &self.bounds, out);
         for summary in out
             .changes
-            .extract_if(earlier.., |change| change.id.topic == SUMMARIES)
+            .extract_if(first_new_change.., |change| change.id.topic == SUMMARIES)
         {
             self.channels.note_summary(from, summary);
         }
     }
 
-    /// This node's entries, as far as they are recorded.
+    /// Returns this node's entries. They are empty until recording has started.
     #[must_use]
     pub fn own(&self) -> &State {
         self.own.state()
@@ -470,7 +491,7 @@ impl Replicas {
             .map(Replica::state)
     }
 
-    /// Entries of all peers together.
+    /// Returns the total number of entries that are replicated from peers.
     #[must_use]
     pub fn remote_entries(&self) -> usize {
         self.peers
@@ -481,15 +502,22 @@ impl Replicas {
     }
 }
 
-/// Answers a peer's request from `own`, or applies the peer's changes to its replica.
-fn handle(message: Message, own: &mut Own, peer: &mut Replica, bounds: &Bounds, out: &mut Outcome) {
-    let answer = match message {
-        Message::Wanted { after } => own.changes_after(after, bounds),
-        Message::WholeWanted { version, at } => own.whole(version, at, bounds),
-        other => return peer.receive(other, bounds, out),
+/// Responds to a peer's request from the local entries, or applies the peer's changes to its
+/// replica.
+fn handle(
+    message: Message,
+    local: &mut Own,
+    peer: &mut Replica,
+    limits: &Bounds,
+    out: &mut Outcome,
+) {
+    let response = match message {
+        Message::Wanted { after } => local.changes_after(after, limits),
+        Message::WholeWanted { version, at } => local.whole(version, at, limits),
+        other => return peer.receive(other, limits, out),
     };
     out.messages.extend(
-        answer
+        response
             .into_iter()
             .map(|message| (peer.node().clone(), message)),
     );

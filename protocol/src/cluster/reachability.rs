@@ -1,6 +1,7 @@
-//! Detects partial partitions from the nodes' reports of which peers they hear. If two nodes lose
-//! their link but both reach a third, ownership goes to the third instead of flapping between the
-//! two.
+//! Detects partial network partitions. Each node reports which peers it receives frames from, and
+//! this module finds the nodes that all others reach. Those nodes are preferred as the owners of
+//! streams and hosted agents. If two nodes lose their connection but both reach a third, the third
+//! becomes the owner, and ownership does not flap between the two.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +10,18 @@ use smol_str::SmolStr;
 
 use crate::base::node_key::NodeKey;
 
-/// In heartbeats: how much more recently a peer must have heard a node for it to count as alive,
-/// and how long a node must be missed for its link to count as cut. Exceeds the lag between two
-/// nodes detecting the same failure.
+/// A safety margin, in heartbeats. A node that is silent here counts as alive only if a peer has
+/// seen it this much more recently. A connection counts as broken only after a node has been
+/// missing for this long. The margin exceeds the delay between two nodes detecting the same
+/// failure.
 const DIFFERENCE_HEARTBEATS: u64 = 2;
-/// Heartbeats for which a node's last report is valid.
+/// For how many heartbeats a node's last report stays valid.
 const KEPT_HEARTBEATS: u64 = 5;
-/// Maximum size of a report. A larger one is not sent.
+/// The maximum size of a report. A larger report is not sent.
 pub const SIGHTINGS_BYTES_MAX: usize = 1_024;
 
-/// A node that the sender hears: name, incarnation, and milliseconds since its last frame.
+/// A node that the sender receives frames from: its name, its incarnation, and the milliseconds
+/// since its last frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting(pub SmolStr, pub u64, pub u64);
 
@@ -29,16 +32,16 @@ pub fn fit_in_header(sightings: &[Sighting]) -> bool {
 }
 
 fn names_fit<'a>(names: impl Iterator<Item = &'a SmolStr>) -> bool {
-    // Numbers and the array around them.
+    // The encoded size of a sighting's numbers and array header.
     const OVERHEAD_BYTES: usize = 20;
     names.map(|name| name.len() + OVERHEAD_BYTES).sum::<usize>() <= SIGHTINGS_BYTES_MAX
 }
 
-/// When this node last heard another.
+/// When this node last received a frame from another node.
 #[derive(Clone, Copy, Debug)]
 pub struct LastContact<'a> {
     pub key: &'a NodeKey,
-    /// When the other node was heard last, in monotonic milliseconds.
+    /// The time of the last frame, in milliseconds on the monotonic clock.
     pub heard_at_ms: u64,
 }
 
@@ -46,16 +49,17 @@ pub struct LastContact<'a> {
 #[derive(Debug)]
 pub struct Reachability {
     heartbeat_ms: u64,
-    /// By reporting node.
+    /// The reports, by the name of the reporting node.
     told: BTreeMap<SmolStr, PeerReport>,
 }
 
 #[derive(Debug, Default)]
 struct PeerReport {
     at_ms: u64,
-    /// When each node was heard there.
+    /// When the reporting node last saw each node.
     heard: BTreeMap<NodeKey, u64>,
-    /// Nodes that are up, not heard there, and since when.
+    /// The nodes that are up but missing from the report, each with the time since which it has
+    /// been missing.
     missed: BTreeMap<NodeKey, u64>,
 }
 
@@ -68,23 +72,25 @@ impl Reachability {
         }
     }
 
-    /// A node's latest report, unless it has expired.
+    /// Returns a node's latest report, unless it has expired.
     fn told_by(&self, node: &NodeKey, now_ms: u64) -> Option<&PeerReport> {
-        let told = self.told.get(&node.name)?;
-        (now_ms.saturating_sub(told.at_ms) < KEPT_HEARTBEATS * self.heartbeat_ms).then_some(told)
+        let report = self.told.get(&node.name)?;
+        (now_ms.saturating_sub(report.at_ms) < KEPT_HEARTBEATS * self.heartbeat_ms)
+            .then_some(report)
     }
 
-    /// Records a node's report. `up` lists the nodes that this one considers up, including itself.
+    /// Records a node's report. `live_nodes` lists the nodes that this node considers up, including
+    /// itself.
     pub fn note<'a>(
         &mut self,
-        by: &NodeKey,
+        reporter: &NodeKey,
         sightings: &[Sighting],
-        up: impl Iterator<Item = &'a NodeKey>,
+        live_nodes: impl Iterator<Item = &'a NodeKey>,
         now_ms: u64,
     ) {
-        let told = self.told.entry(by.name.clone()).or_default();
-        told.at_ms = now_ms;
-        told.heard = sightings
+        let report = self.told.entry(reporter.name.clone()).or_default();
+        report.at_ms = now_ms;
+        report.heard = sightings
             .iter()
             .map(|Sighting(name, incarnation, silent_ms)| {
                 let key = NodeKey {
@@ -95,36 +101,35 @@ impl Reachability {
             })
             .collect();
 
-        let missed = up.filter(|node| *node != by && !told.heard.contains_key(node));
-        told.missed = missed
-            .map(|node| {
-                (
-                    node.clone(),
-                    told.missed.get(node).copied().unwrap_or(now_ms),
-                )
-            })
-            .collect();
+        let mut missed = BTreeMap::new();
+        for node in live_nodes {
+            if node != reporter && !report.heard.contains_key(node) {
+                let since_ms = report.missed.get(node).copied().unwrap_or(now_ms);
+                missed.insert(node.clone(), since_ms);
+            }
+        }
+        report.missed = missed;
     }
 
     /// Drops a node's report.
-    pub fn forget(&mut self, by: &str) {
-        self.told.remove(by);
+    pub fn forget(&mut self, reporter: &str) {
+        self.told.remove(reporter);
     }
 
-    /// Names of the nodes, among `up` and this one, that every live node hears. `silent` lists
-    /// those that this node no longer hears.
+    /// Returns the names of the nodes that every live node reaches. The candidates are this node
+    /// and `live_nodes`. `silent_nodes` lists the nodes that have timed out here.
     #[must_use]
     pub fn central(
         &self,
         me: &NodeKey,
-        up: &[LastContact<'_>],
-        silent: &[LastContact<'_>],
+        live_nodes: &[LastContact<'_>],
+        silent_nodes: &[LastContact<'_>],
         now_ms: u64,
     ) -> BTreeSet<SmolStr> {
-        // A cluster of this size sends no reports, and those from while it was smaller miss the
-        // nodes that came later.
-        if !names_fit(up.iter().map(|node| &node.key.name)) {
-            return up
+        // In a cluster this large, the reports do not fit in a frame's header and are not sent.
+        // Older reports would lack the nodes that joined later, so treat every node as reachable.
+        if !names_fit(live_nodes.iter().map(|node| &node.key.name)) {
+            return live_nodes
                 .iter()
                 .map(|node| node.key)
                 .chain([me])
@@ -132,26 +137,31 @@ impl Reachability {
                 .collect();
         }
 
-        let difference_ms = DIFFERENCE_HEARTBEATS * self.heartbeat_ms;
-        let hears = |by: &NodeKey, node: LastContact<'_>| {
-            let heard_at_ms = self
-                .told_by(by, now_ms)
-                .and_then(|told| told.heard.get(node.key));
-            heard_at_ms.is_some_and(|at_ms| *at_ms >= node.heard_at_ms + difference_ms)
+        let margin_ms = DIFFERENCE_HEARTBEATS * self.heartbeat_ms;
+        let has_seen_later = |reporter: &NodeKey, node: LastContact<'_>| {
+            let last_seen_ms = self
+                .told_by(reporter, now_ms)
+                .and_then(|report| report.heard.get(node.key));
+            last_seen_ms.is_some_and(|at_ms| *at_ms >= node.heard_at_ms + margin_ms)
         };
-        let alive_elsewhere: Vec<LastContact<'_>> = silent
+        let alive_elsewhere: Vec<LastContact<'_>> = silent_nodes
             .iter()
             .copied()
-            .filter(|node| up.iter().any(|by| hears(by.key, *node)))
+            .filter(|node| {
+                live_nodes
+                    .iter()
+                    .any(|reporter| has_seen_later(reporter.key, *node))
+            })
             .collect();
 
-        let misses = |by: &NodeKey, node: LastContact<'_>| {
+        let has_lost_connection = |reporter: &NodeKey, node: LastContact<'_>| {
             let since_ms = self
-                .told_by(by, now_ms)
-                .and_then(|told| told.missed.get(node.key));
-            // This node heard the other after the peer lost it, so the other is alive.
+                .told_by(reporter, now_ms)
+                .and_then(|report| report.missed.get(node.key));
+            // If this node received a frame from the missing node after the reporter lost it, the
+            // missing node is alive and only the connection is broken.
             since_ms.is_some_and(|since_ms| {
-                now_ms >= since_ms + difference_ms && node.heard_at_ms > *since_ms
+                now_ms >= since_ms + margin_ms && node.heard_at_ms > *since_ms
             })
         };
 
@@ -159,28 +169,32 @@ impl Reachability {
             key: me,
             heard_at_ms: now_ms,
         };
-        let all = || up.iter().copied().chain([myself]);
+        let all_nodes = || live_nodes.iter().copied().chain([myself]);
 
-        // Usually no node misses any, and no pair has to be looked at.
-        let reporting = all().filter(|by| {
-            self.told_by(by.key, now_ms)
-                .is_some_and(|told| !told.missed.is_empty())
+        // Usually no report lacks any node, so no pairs of nodes have to be checked.
+        let reporters_with_gaps = all_nodes().filter(|reporter| {
+            self.told_by(reporter.key, now_ms)
+                .is_some_and(|report| !report.missed.is_empty())
         });
         let mut cut_off = BTreeSet::new();
-        for by in reporting {
-            for node in all().filter(|node| node.key != by.key && misses(by.key, *node)) {
-                cut_off.extend([by.key, node.key]);
+        for reporter in reporters_with_gaps {
+            for node in all_nodes()
+                .filter(|node| node.key != reporter.key && has_lost_connection(reporter.key, *node))
+            {
+                cut_off.extend([reporter.key, node.key]);
             }
         }
 
-        let is_central = |node: LastContact<'_>| {
+        // If a node that is silent here is alive elsewhere, this node is partitioned from it, and
+        // so is every peer that has not seen it recently.
+        let is_reached_by_all = |node: LastContact<'_>| {
             !cut_off.contains(node.key)
                 && alive_elsewhere
                     .iter()
-                    .all(|other| node.key != me && hears(node.key, *other))
+                    .all(|other| node.key != me && has_seen_later(node.key, *other))
         };
-        all()
-            .filter(|node| is_central(*node))
+        all_nodes()
+            .filter(|node| is_reached_by_all(*node))
             .map(|node| node.key.name.clone())
             .collect()
     }

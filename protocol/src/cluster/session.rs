@@ -1,17 +1,19 @@
-//! Reliable delivery between two processes: messages arrive once and in order across any change of
-//! transport, or both sides learn of the loss.
+//! Reliable delivery between two nodes. Messages arrive once and in order, even if the transport
+//! changes. If that is impossible, both sides learn that messages may have been lost.
 //!
 //! Queued messages are batched into numbered frames, a few of which may be in flight. A frame is
-//! kept until acknowledged. All kept frames are resent when the transport changes or a lossy one
-//! times out. The receiver accepts only the next number and drops duplicates and frames after a
-//! gap.
+//! retained until it is acknowledged. All retained frames are resent when the transport changes, or
+//! when an unreliable transport times out. The receiver accepts only the next number, so it drops
+//! duplicates and frames after a gap.
 //!
-//! Each side has an *epoch*, which it raises to reset the session (its queue overflowed, or it had
-//! declared the peer down). A frame carries both epochs and is valid only for that pair, so a late
-//! frame cannot enter another generation. A side that sees the peer's epoch rise resets too. No
-//! number repeats within a pair: numbering restarts at 1 exactly when the pair changes, and epochs
-//! only rise. The epoch given to [`Session::new`] must exceed any this process has used with that
-//! peer.
+//! Each side has an *epoch*, a counter that it increases to reset the session. It does so when its
+//! queue has overflowed, or when it had declared the peer down. A side that sees the peer's epoch
+//! increase resets too. A frame carries both epochs and is valid only for that pair, so a frame
+//! from before a reset cannot be accepted after it.
+//!
+//! No frame number repeats within a pair of epochs, because numbering restarts at 1 exactly when
+//! the pair changes, and epochs only increase. The epoch given to [`Session::new`] must therefore
+//! exceed every epoch that this process has used with that peer.
 
 use std::collections::VecDeque;
 
@@ -23,9 +25,11 @@ use crate::base::backoff::Backoff;
 /// Target payload size of a frame.
 const FRAME_BYTES_TARGET: usize = 64 * 1024;
 const FRAMES_IN_FLIGHT_MAX: usize = 8;
-/// Frames received after which an acknowledgement is sent alone instead of piggybacked.
+/// After receiving this many frames, a node sends an acknowledgement at once instead of adding it
+/// to its next frame.
 const ACK_AFTER_FRAMES: u64 = FRAMES_IN_FLIGHT_MAX as u64 / 2;
-/// Like [`ACK_AFTER_FRAMES`] for bytes, as a divisor of the window.
+/// An acknowledgement is also sent at once when the unacknowledged bytes reach the window size
+/// divided by this number.
 const ACK_AFTER_WINDOW_PART: usize = 4;
 /// The retransmission timeout on a lossy transport.
 const RETRY: Backoff = Backoff {
@@ -37,8 +41,8 @@ const RETRY: Backoff = Backoff {
 pub struct Bounds {
     /// Limit on queued and in-flight bytes. Exceeding it resets the session.
     pub outbox_bytes_max: usize,
-    /// Limit on in-flight bytes, which a transport must buffer for a stalled peer. One frame is
-    /// always allowed.
+    /// The limit on in-flight bytes, which a transport must buffer if the peer stalls. One frame is
+    /// always allowed, whatever its size.
     pub window_bytes_max: usize,
     pub message_bytes_max: usize,
 }
@@ -48,19 +52,19 @@ pub struct Bounds {
 pub struct Carrier {
     /// Changes with every new transport or connection.
     pub id: u64,
-    /// Whether the carrier delivers everything in order until it closes.
+    /// Whether the transport delivers everything in order until it closes.
     pub reliable: bool,
 }
 
-/// What to put into the header of a frame.
+/// A frame to send: the session's fields of the header, and the messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outgoing {
     pub epoch: u64,
-    /// The peer's epoch, or 0.
+    /// The peer's epoch, or 0 if it is not known yet.
     pub peer_epoch: u64,
-    /// Number of the frame, or 0.
+    /// The frame's number, or 0 if it contains no messages.
     pub number: u64,
-    /// Last number received in order.
+    /// The number of the last frame that was received in order.
     pub ack: u64,
     pub items: Bytes,
 }
@@ -90,7 +94,8 @@ impl Outgoing {
 /// The result of receiving a frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Received {
-    /// Whether in-flight messages may be lost in both directions. Handle this before `items`.
+    /// Whether the session was reset, so messages in both directions may have been lost. Handle
+    /// this before `items`.
     pub reset: bool,
     /// New messages, in order.
     pub items: Items,
@@ -100,7 +105,7 @@ pub struct Received {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     TooLarge,
-    /// The queue overflowed: the session was reset and all queued messages were dropped.
+    /// The queue overflowed, so the session was reset and all queued messages were dropped.
     Reset,
 }
 
@@ -127,13 +132,17 @@ pub struct Session {
     queue_bytes: usize,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
-    /// How many in-flight frames were handed to the current carrier.
+    /// How many of the in-flight frames have been handed to the current transport.
     given: usize,
     next_number: u64,
+    /// The number of the last frame that was received in order.
     received: u64,
+    /// The highest frame number that this side has acknowledged.
     acknowledged: u64,
     /// Bytes of messages received since the last acknowledgement.
     unacknowledged_bytes: usize,
+    /// Whether the peer must be sent a frame at once, so that it learns this side's epoch and
+    /// position.
     owes_answer: bool,
     carrier: Option<u64>,
     retry_at_ms: u64,
@@ -144,9 +153,9 @@ pub struct Session {
 impl Session {
     /// `epoch` must exceed any used before with this peer.
     #[must_use]
-    pub fn new(epoch: u64, bounds: Bounds) -> Self {
+    pub fn new(epoch: u64, limits: Bounds) -> Self {
         Self {
-            bounds,
+            bounds: limits,
             epoch,
             peer_epoch: None,
             queue: VecDeque::new(),
@@ -169,8 +178,8 @@ impl Session {
     /// Queues a message for the peer. `next_epoch` is used if the session has to be reset.
     ///
     /// # Errors
-    /// The message is too large, or the queue overflowed and reset the session, which the caller
-    /// must report locally.
+    /// Fails if the message is too large, or if the queue overflowed. An overflow resets the
+    /// session, and the caller must report the reset to the rest of this node.
     pub fn push(&mut self, message: Bytes, next_epoch: u64) -> Result<(), Refused> {
         let bytes = message.len() + ITEM_OVERHEAD_BYTES;
         if message.len() > self.bounds.message_bytes_max {
@@ -197,15 +206,15 @@ impl Session {
         self.counts.messages_dropped - before
     }
 
-    /// The next frame to send on this carrier, if any. The caller sends it or calls
-    /// [`Self::give_back`].
-    pub fn poll(&mut self, now_ms: u64, carrier: Carrier) -> Option<Outgoing> {
+    /// Returns the next frame to send on this transport, if any. The caller must send the frame or
+    /// call [`Self::give_back`].
+    pub fn poll(&mut self, now_ms: u64, transport: Carrier) -> Option<Outgoing> {
         let peer_epoch = self.peer_epoch?;
-        if self.carrier != Some(carrier.id) {
-            self.carrier = Some(carrier.id);
+        if self.carrier != Some(transport.id) {
+            self.carrier = Some(transport.id);
             self.retries = 0;
             self.given = 0;
-        } else if !carrier.reliable
+        } else if !transport.reliable
             && self.given > 0
             && self.given == self.in_flight.len()
             && now_ms >= self.retry_at_ms
@@ -227,22 +236,24 @@ impl Session {
         Some(self.outgoing(peer_epoch, number, items))
     }
 
-    /// The carrier did not take the last frame.
+    /// Records that the transport did not accept the last frame, so that it is returned again.
     pub fn give_back(&mut self) {
         self.given = self.given.saturating_sub(1);
     }
 
-    /// A frame without messages: a heartbeat, or an acknowledgement.
+    /// Returns a frame without messages, which serves as a heartbeat or an acknowledgement.
     pub fn bare(&mut self) -> Outgoing {
         self.outgoing(self.peer_epoch.unwrap_or(0), 0, Bytes::new())
     }
 
-    /// The carrier rejected the frame from [`Self::bare`], so its acknowledgement is still due.
+    /// Records that the transport rejected the frame from [`Self::bare`], so the acknowledgement is
+    /// still due.
     pub fn give_back_bare(&mut self) {
         self.owes_answer = true;
     }
 
-    /// Whether to acknowledge now instead of piggybacking.
+    /// Returns whether an acknowledgement must be sent now, instead of with the next frame of
+    /// messages.
     #[must_use]
     pub fn must_ack_now(&self) -> bool {
         self.owes_answer
@@ -268,11 +279,11 @@ impl Session {
 
         let mut received = Received::default();
         match self.peer_epoch {
-            Some(known) if epoch < known => {
+            Some(known_epoch) if epoch < known_epoch => {
                 self.owes_answer = true;
                 return received;
             }
-            Some(known) if epoch > known => {
+            Some(known_epoch) if epoch > known_epoch => {
                 self.begin_anew();
                 received.reset = true;
                 self.peer_epoch = Some(epoch);
@@ -285,7 +296,7 @@ impl Session {
         }
 
         if peer_epoch != self.epoch {
-            // The peer does not know this epoch yet; the reply announces it.
+            // The peer does not know this side's epoch yet, and the reply will announce it.
             self.owes_answer = true;
             return received;
         }
@@ -329,19 +340,19 @@ impl Session {
 
     /// Drops all queued and in-flight messages and returns their number.
     pub fn drop_all(&mut self) -> u64 {
-        let waiting = self.queue.len() as u64
+        let dropped = self.queue.len() as u64
             + self
                 .in_flight
                 .iter()
                 .map(|frame| frame.messages)
                 .sum::<u64>();
-        self.counts.messages_dropped += waiting;
+        self.counts.messages_dropped += dropped;
         self.queue = VecDeque::new();
         self.in_flight.clear();
         self.queue_bytes = 0;
         self.in_flight_bytes = 0;
         self.given = 0;
-        waiting
+        dropped
     }
 
     fn begin_anew(&mut self) {
@@ -367,32 +378,33 @@ impl Session {
         }
     }
 
-    /// Batches queued messages into a frame, if the window has room.
+    /// Batches queued messages into a new in-flight frame. Returns `None` if the queue is empty or
+    /// the window is full.
     fn fill(&mut self) -> Option<()> {
         let first = self.queue.front()?;
-        let open = self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
+        let is_window_open = self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
             && (self.in_flight.is_empty()
                 || self.in_flight_bytes + first.len() + ITEM_OVERHEAD_BYTES
                     <= self.bounds.window_bytes_max);
-        if !open {
+        if !is_window_open {
             return None;
         }
 
-        let room = FRAME_BYTES_TARGET.min(
+        let capacity = FRAME_BYTES_TARGET.min(
             self.bounds
                 .window_bytes_max
                 .saturating_sub(self.in_flight_bytes),
         );
         let bytes = self
             .queue_bytes
-            .min(room)
+            .min(capacity)
             .max(first.len() + ITEM_OVERHEAD_BYTES);
         let mut items = BytesMut::with_capacity(bytes);
         let mut messages = 0;
 
         while let Some(message) = self.queue.front() {
             let bytes = message.len() + ITEM_OVERHEAD_BYTES;
-            if messages > 0 && items.len() + bytes > room {
+            if messages > 0 && items.len() + bytes > capacity {
                 break;
             }
             Items::append(&mut items, message);
@@ -421,7 +433,7 @@ impl Session {
 
     fn take_ack(&mut self, ack: u64) {
         while let Some(frame) = self.in_flight.front() {
-            // A frame that was never sent is not acknowledged, whatever the peer says.
+            // Ignore an acknowledgement of a frame that was never sent.
             if frame.number > ack || !frame.was_sent {
                 break;
             }

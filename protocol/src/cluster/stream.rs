@@ -1,9 +1,12 @@
-//! Messages between a task stream's owner and its followers. A follower forwards its clients'
-//! requests to the owner and serves them the results.
+//! The messages that nodes exchange about a task's output stream. Only one node, the stream's
+//! *owner*, writes the stream. Any other node that has readers or writers of the stream is a
+//! *follower*. A follower forwards its clients' requests to the owner, and receives the new chunks
+//! from it.
 //!
-//! Attempts to follow are numbered, so that stale messages can be recognised. Responses are matched
-//! by request number, and unanswered requests are resent in order to the next owner. All requests
-//! are idempotent: chunks by their keys, the others by the state they find.
+//! A follower numbers its attempts to follow, so that it can recognise stale messages. Responses
+//! are matched by request number. If the owner changes, requests without a response are resent in
+//! order to the new owner. This is safe because all requests are idempotent: chunks have
+//! idempotency keys, and the other requests check the task's current state.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -19,7 +22,7 @@ use crate::tasks::record::{Ending, TaskStatus};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {
     pub task: TaskId,
-    /// The attempt at following that the message belongs to.
+    /// The number of the follower's attempt to follow, to which this message belongs.
     pub follow: u64,
     pub what: StreamPeerMessage,
 }
@@ -31,7 +34,8 @@ pub enum StreamPeerMessage {
     Follow {
         /// The follower has all chunks up to this seq.
         after: u64,
-        /// The newest epoch the follower has seen. An owner with an older one has been replaced.
+        /// The newest epoch that the follower has seen. The store increments the epoch whenever the
+        /// stream gets a new owner, so an owner with an older epoch has been replaced.
         epoch: u64,
         /// Whether to send chunks as well as responses.
         chunks: bool,
@@ -42,7 +46,8 @@ pub enum StreamPeerMessage {
     Request {
         /// Matches the response to the request.
         number: u64,
-        /// Whether the request was sent before, to this owner or another, and may have been done.
+        /// Whether the request was sent before, to this owner or another, and may already have
+        /// taken effect.
         again: bool,
         request: Request,
     },
@@ -50,12 +55,13 @@ pub enum StreamPeerMessage {
     Following {
         /// The owner's epoch.
         epoch: u64,
-        /// The oldest seq that is kept anywhere.
+        /// The oldest sequence number that is still available.
         first_seq: u64,
-        /// Chunks follow from after this seq. Later than requested if the ones between are only in
-        /// the store.
+        /// The owner sends the chunks after this sequence number. It is later than requested if the
+        /// chunks in between are only in the store.
         from: u64,
-        /// Seq of the newest chunk; the follower lags until it arrives. Older versions omit it.
+        /// The sequence number of the newest chunk. The follower is behind until that chunk
+        /// arrives. Older versions omit this field.
         #[serde(default)]
         last_seq: u64,
         /// When the task last changed. A follower with an older copy rereads it.
@@ -63,44 +69,41 @@ pub enum StreamPeerMessage {
     },
     /// To a follower: new chunks, in order, all of them durable.
     Chunks { chunks: Vec<WireChunk> },
-    /// To a follower: the stored task has changed and may have ended. Ordered after all earlier
-    /// messages.
+    /// To a follower: the stored task has changed and may have ended. This arrives after all
+    /// earlier chunks.
     Changed,
     /// To a follower: the sender does not own this stream, or no longer does.
     NotOwner,
     /// To a follower: responses, by request number.
     Answers(Vec<(u64, Answer)>),
-    /// To any node: the sender is about to own this stream. The current holder must flush and
-    /// release it.
+    /// To any node: the sender is about to own this stream. If the receiver owns it, the receiver
+    /// must store its pending chunks and release it.
     Release,
-    /// The reply to [`StreamPeerMessage::Release`]: the sender does not hold the stream now.
+    /// The reply to [`StreamPeerMessage::Release`], which confirms that the sender does not own the
+    /// stream now.
     Released,
     /// To a follower, instead of [`StreamPeerMessage::NotOwner`]: the sender has released the
-    /// stream for its producer's node.
+    /// stream, so that the node of the worker that writes it can own it.
     Moved { producer_node: SmolStr, epoch: u64 },
 }
 
 /// A request that a follower forwards to the owner.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    Emit {
-        by: AgentId,
-        chunk: WireNewChunk,
-    },
+    /// Appends a chunk.
+    Emit { by: AgentId, chunk: WireNewChunk },
+    /// Ends the task.
     Finish {
         status: TaskStatus,
         #[serde(with = "as_bytes")]
         document: Json,
         /// The agent that ends the task, if an agent does.
         by: Option<AgentId>,
-        /// The provider on whose behalf it ends, if the action is reserved to the provider.
+        /// If set, the task is ended only if this agent is its provider.
         provider: Option<AgentId>,
     },
     /// Assigns the task to another provider.
-    Reassign {
-        provider: AgentId,
-        by: AgentId,
-    },
+    Reassign { provider: AgentId, by: AgentId },
 }
 
 /// The result of a [`Request`].
@@ -113,7 +116,7 @@ pub enum Answer {
     Refused(WireRefusal),
 }
 
-/// A chunk of the log.
+/// A stored chunk on its way to a follower.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WireChunk {
     #[serde(rename = "s")]
@@ -151,7 +154,7 @@ impl From<WireChunk> for Chunk {
 pub struct WireNewChunk {
     #[serde(rename = "c")]
     pub content: String,
-    /// Split surrogate pairs at the chunk's ends.
+    /// The halves of UTF-16 surrogate pairs that were split at the start or end of the chunk.
     #[serde(rename = "h", default, skip_serializing_if = "Halves::are_none")]
     pub halves: Halves,
     #[serde(rename = "t")]
@@ -173,9 +176,10 @@ pub struct WireNewChunk {
 }
 
 impl WireNewChunk {
-    /// Calls `key` only if the chunk has no idempotency key.
+    /// Converts a chunk for forwarding. `generate_key` is called only if the chunk has no
+    /// idempotency key.
     #[must_use]
-    pub fn new(chunk: NewChunk, key: impl FnOnce() -> SmolStr) -> Self {
+    pub fn new(chunk: NewChunk, generate_key: impl FnOnce() -> SmolStr) -> Self {
         let NewChunk {
             content: Piece {
                 text: content,
@@ -193,7 +197,7 @@ impl WireNewChunk {
             halves,
             kind,
             metadata,
-            key: idempotency_key.unwrap_or_else(key),
+            key: idempotency_key.unwrap_or_else(generate_key),
             claim,
             part,
         }
@@ -222,7 +226,7 @@ impl WireNewChunk {
     }
 }
 
-/// The wire form of a [`Refusal`].
+/// An API error ([`Refusal`]) as it is sent between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireRefusal {
     reason: String,
@@ -234,7 +238,7 @@ pub struct WireRefusal {
     retry_after_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     status: Option<String>,
-    /// JSON texts by name.
+    /// The error's extra fields, as pairs of name and JSON text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     details: Vec<(String, String)>,
 }
@@ -259,11 +263,11 @@ impl From<&Refusal> for WireRefusal {
 impl From<WireRefusal> for Refusal {
     /// A reason unknown to this version becomes a retryable internal error.
     fn from(wire: WireRefusal) -> Self {
-        let known = ErrorCode::ALL
+        let known_code = ErrorCode::ALL
             .iter()
             .find(|code| code.reason() == wire.reason);
         Self {
-            code: known.copied().unwrap_or(ErrorCode::Internal),
+            code: known_code.copied().unwrap_or(ErrorCode::Internal),
             field: wire.field.map(Into::into),
             message: wire.message,
             retry_after_ms: wire.retry_after_ms,
@@ -282,12 +286,12 @@ impl From<WireRefusal> for Refusal {
 }
 
 impl Request {
-    /// The [`Request::Finish`] for an ending.
+    /// Builds the [`Request::Finish`] that ends a task with this outcome.
     #[must_use]
-    pub fn finish(ending: &Ending, by: Option<AgentId>, provider: Option<AgentId>) -> Self {
+    pub fn finish(outcome: &Ending, by: Option<AgentId>, provider: Option<AgentId>) -> Self {
         Self::Finish {
-            status: ending.status,
-            document: ending.document.clone(),
+            status: outcome.status,
+            document: outcome.document.clone(),
             by,
             provider,
         }

@@ -1,18 +1,20 @@
-//! Cluster-wide limits without a round trip: sockets and requests per credential, and chunks per
-//! agent.
+//! Enforces cluster-wide limits without a round trip to other nodes. The limits are on the sockets
+//! and requests of a credential, and on the chunks of an agent.
 //!
-//! Every second each node reports its usage to the others. Sockets are summed; requests and chunks
-//! are charged to the other nodes' buckets, as a debt of at most one burst. Dividing each budget by
-//! the number of nodes would be exact, but would leave a client with one connection only a fraction
-//! of it.
+//! Every second, each node reports its usage to the others. A node adds the reported sockets to its
+//! own count. It charges the reported requests and chunks to its own token buckets, which can go
+//! into a debt of at most one burst. Dividing each limit by the number of nodes would be exact, but
+//! a client with a single connection could then use only a fraction of its limit.
 //!
-//! The limits are therefore approximate. Each node starts with a full burst, and usage within the
-//! same second is seen late: the debt makes up for that with rates, nothing does with sockets. A
-//! node omits keys that use less than its share of 1/`UNREPORTED_DIVISOR` of the limit, which keeps
-//! reports small. A partitioned node enforces limits alone.
+//! The limits are therefore approximate:
 //!
-//! Limits per address, socket and stream stay local: one node sees all of that traffic, or the
-//! limit protects the node.
+//! * Each node starts with a full burst, and sees the others' usage up to a second late. For rates,
+//!   the debt makes up for this later. For sockets, nothing does.
+//! * To keep reports small, a node omits keys whose usage is below [`report_threshold`].
+//! * A node that is cut off from the others enforces the limits on its own.
+//!
+//! Limits per address, socket and stream are not shared. Either one node sees all of that traffic,
+//! or the limit exists to protect the node.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -23,10 +25,10 @@ use crate::base::ids::{AgentId, CredentialId};
 use crate::base::node_key::NodeKey;
 use crate::limits::rate_limiter::Rate;
 
-/// Divisor of a limit: the share that all nodes together may leave unreported.
+/// All nodes together may leave a limit divided by this number unreported.
 const UNREPORTED_DIVISOR: usize = 8;
 pub const KEYS_PER_REPORT_MAX: usize = 20_000;
-/// Maximum keys that a node reports, and that a peer keeps for it.
+/// The maximum number of keys that a node reports, and that a peer stores for that node.
 pub const KEYS_PER_NODE_MAX: usize = 100_000;
 
 /// A node's usage report.
@@ -53,7 +55,7 @@ impl Usage {
     }
 }
 
-/// The smallest usage of `limit` that a node reports.
+/// Returns the smallest usage of `limit` that a node reports.
 #[must_use]
 pub fn report_threshold(limit: usize, nodes: usize) -> usize {
     (limit / (UNREPORTED_DIVISOR * nodes.max(1))).max(1)
@@ -67,7 +69,7 @@ pub fn rate_report_threshold(rate: Rate, nodes: usize) -> u32 {
     u32::try_from(report_threshold(limit, nodes)).unwrap_or(u32::MAX)
 }
 
-/// The counts last reported, kept so that only changes are sent.
+/// The counts that this node last reported. They are stored so that only changes need to be sent.
 #[derive(Debug)]
 pub struct ReportedCounts<K>(HashMap<K, u32>);
 
@@ -78,27 +80,27 @@ impl<K> Default for ReportedCounts<K> {
 }
 
 impl<K: Copy + Eq + Hash> ReportedCounts<K> {
-    /// The counts that changed since the last report, with 0 for those now below the threshold.
-    /// Returns all counts if `whole`.
+    /// Returns the counts that changed since the last report, with 0 for keys that are no longer
+    /// reported. Returns all counts if `is_snapshot` is true.
     pub fn changes(
         &mut self,
-        numbers: impl Iterator<Item = (K, u32)>,
-        whole: bool,
+        counts: impl Iterator<Item = (K, u32)>,
+        is_snapshot: bool,
     ) -> Vec<(K, u32)> {
-        let now: HashMap<K, u32> = numbers.take(KEYS_PER_NODE_MAX).collect();
-        let before = std::mem::replace(&mut self.0, now);
-        let gone = before
+        let current: HashMap<K, u32> = counts.take(KEYS_PER_NODE_MAX).collect();
+        let before = std::mem::replace(&mut self.0, current);
+        let removed = before
             .keys()
-            .filter(|key| !whole && !self.0.contains_key(key))
+            .filter(|key| !is_snapshot && !self.0.contains_key(key))
             .map(|key| (*key, 0));
 
         let changed = self
             .0
             .iter()
-            .filter(|(key, number)| whole || before.get(key) != Some(number));
+            .filter(|(key, count)| is_snapshot || before.get(key) != Some(count));
         changed
-            .map(|(key, number)| (*key, *number))
-            .chain(gone)
+            .map(|(key, count)| (*key, *count))
+            .chain(removed)
             .collect()
     }
 }
@@ -115,21 +117,21 @@ impl<K> Default for PeerCounts<K> {
 
 impl<K: Eq + Hash> PeerCounts<K> {
     /// Records a node's report.
-    pub fn note(&mut self, node: &NodeKey, whole: bool, numbers: Vec<(K, u32)>) {
-        let known = self.0.entry(node.clone()).or_default();
-        if whole {
-            known.clear();
+    pub fn note(&mut self, node: &NodeKey, is_snapshot: bool, counts: Vec<(K, u32)>) {
+        let node_counts = self.0.entry(node.clone()).or_default();
+        if is_snapshot {
+            node_counts.clear();
         }
 
-        for (key, number) in numbers {
-            if number == 0 {
-                known.remove(&key);
-            } else if known.len() < KEYS_PER_NODE_MAX || known.contains_key(&key) {
-                known.insert(key, number);
+        for (key, count) in counts {
+            if count == 0 {
+                node_counts.remove(&key);
+            } else if node_counts.len() < KEYS_PER_NODE_MAX || node_counts.contains_key(&key) {
+                node_counts.insert(key, count);
             }
         }
 
-        if known.is_empty() {
+        if node_counts.is_empty() {
             self.0.remove(node);
         }
     }
@@ -139,13 +141,13 @@ impl<K: Eq + Hash> PeerCounts<K> {
         self.0.remove(node);
     }
 
-    /// A key's total over all peers.
+    /// Returns a key's total over all peers.
     #[must_use]
     pub fn sum(&self, key: &K) -> usize {
         self.0
             .values()
-            .filter_map(|known| known.get(key))
-            .map(|number| *number as usize)
+            .filter_map(|node_counts| node_counts.get(key))
+            .map(|count| *count as usize)
             .sum()
     }
 }

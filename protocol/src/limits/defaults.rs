@@ -6,9 +6,9 @@ use super::rate_limiter::Rate;
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 const DAY_MS: u64 = 86_400_000;
-/// Room for what surrounds a document in a request or a message.
+/// The extra size that a request or message needs for the fields around a JSON document.
 const ENVELOPE_BYTES: usize = MIB;
-/// The largest input that an event about a task repeats; see
+/// Events about a task include the task's input only up to this size. See
 /// [`crate::tasks::record::Task::input_omitted`].
 pub const REPEATED_INPUT_BYTES_MAX: usize = 2 * MIB;
 
@@ -210,33 +210,34 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The open questions of a task, those of its descendants included.
+    /// Returns the maximum number of open questions of a task, including those of its descendants.
     #[must_use]
     pub const fn questions_per_task_max(&self) -> usize {
         self.waits_per_task_max
             .saturating_mul(self.questions_per_wait_max)
     }
 
-    /// Adjusts the limits that are still at their defaults to those that were changed, so that one
-    /// setting is enough to carry a larger document, and a rate that was set applies to every
-    /// agent.
+    /// Derives the limits that are still at their defaults from the limits that the operator has
+    /// changed. As a result, raising one setting is enough to allow larger documents, and a changed
+    /// rate applies to agents with and without an owner.
     pub fn follow_changes(&mut self) {
-        let usual = Self::default();
-        macro_rules! follow {
-            ($($field:ident = $value:expr;)*) => {$(
-                if self.$field == usual.$field {
-                    self.$field = $value;
-                }
-            )*};
+        let defaults = Self::default();
+
+        macro_rules! set_if_default {
+    ($($field:ident = $value:expr;)*) => {$(
+        if self.$field == defaults.$field {
+            self.$field = $value;
         }
+    )*};
+}
 
         macro_rules! inherit {
-            ($($owned:ident = $field:ident;)*) => {$(
-                if self.$field != usual.$field {
-                    follow! { $owned = self.$field; }
-                }
-            )*};
+    ($($owned:ident = $field:ident;)*) => {$(
+        if self.$field != defaults.$field {
+            set_if_default! { $owned = self.$field; }
         }
+    )*};
+}
 
         inherit! {
             owned_requests_per_credential = requests_per_credential;
@@ -262,52 +263,58 @@ impl Limits {
             self.task_channel_chunk_bytes_max.saturating_mul(4) / 3,
         ];
 
-        let request = documents
+        let request_bytes = documents
             .into_iter()
-            .fold(usual.task_document_bytes_max, usize::max)
+            .fold(defaults.task_document_bytes_max, usize::max)
             .saturating_add(ENVELOPE_BYTES);
-        let event = request.saturating_add(REPEATED_INPUT_BYTES_MAX + ENVELOPE_BYTES);
-        let hosted_frame = self
+        let event_bytes = request_bytes.saturating_add(REPEATED_INPUT_BYTES_MAX + ENVELOPE_BYTES);
+        let hosted_frame_bytes = self
             .hosted_message_bytes_max
             .saturating_mul(2)
             .saturating_add(ENVELOPE_BYTES);
 
-        // Hosted agents wait for room in a queue, so it need not hold several of their frames.
-        let queue_for = |message: usize| {
-            if message == hosted_frame {
-                event
+        // A queue normally fits four of the largest messages. Hosted agents wait until a queue has
+        // capacity, so it need not fit four of their frames.
+        let queue_bytes_for = |message_bytes: usize| {
+            if message_bytes == hosted_frame_bytes {
+                event_bytes
                     .saturating_mul(4)
-                    .max(message.saturating_add(message / 2))
+                    .max(message_bytes.saturating_add(message_bytes / 2))
             } else {
-                message.saturating_mul(4)
+                message_bytes.saturating_mul(4)
             }
         };
 
-        // A queue that was made smaller must still hold one message.
+        // If the operator has set the size of a queue, the largest message must still fit in it.
         let queues = [
             (
                 self.cluster_outbox_bytes_max,
-                usual.cluster_outbox_bytes_max,
+                defaults.cluster_outbox_bytes_max,
             ),
             (
                 self.cluster_redis_queue_bytes_max,
-                usual.cluster_redis_queue_bytes_max,
+                defaults.cluster_redis_queue_bytes_max,
             ),
         ];
-
-        let changed = queues.into_iter().filter(|(set, usual)| set != usual);
-        let room = changed
-            .map(|(set, _)| set.saturating_sub(self.cluster_window_bytes_max).max(MIB))
+        let queue_capacity = queues
+            .into_iter()
+            .filter(|(configured, default)| configured != default)
+            .map(|(configured, _)| {
+                configured
+                    .saturating_sub(self.cluster_window_bytes_max)
+                    .max(MIB)
+            })
             .min();
-        follow! {
+
+        set_if_default! {
             hosted_unstored_bytes_max = self.hosted_database_bytes_max.saturating_add(self.hosted_message_bytes_max.saturating_mul(4).max(64 * MIB));
-            http_body_bytes_max = request;
-            message_bytes_max = request;
-            message_fragments_max = usual.message_fragments_max.max(self.message_bytes_max / (4 * KIB));
-            longpoll_body_bytes_max = usual.longpoll_body_bytes_max.max(self.message_bytes_max.saturating_add(MIB));
-            cluster_message_bytes_max = event.max(hosted_frame).min(room.unwrap_or(usize::MAX));
-            cluster_outbox_bytes_max = usual.cluster_outbox_bytes_max.max(queue_for(self.cluster_message_bytes_max));
-            cluster_redis_queue_bytes_max = usual.cluster_redis_queue_bytes_max.max(queue_for(self.cluster_message_bytes_max));
+            http_body_bytes_max = request_bytes;
+            message_bytes_max = request_bytes;
+            message_fragments_max = defaults.message_fragments_max.max(self.message_bytes_max / (4 * KIB));
+            longpoll_body_bytes_max = defaults.longpoll_body_bytes_max.max(self.message_bytes_max.saturating_add(MIB));
+            cluster_message_bytes_max = event_bytes.max(hosted_frame_bytes).min(queue_capacity.unwrap_or(usize::MAX));
+            cluster_outbox_bytes_max = defaults.cluster_outbox_bytes_max.max(queue_bytes_for(self.cluster_message_bytes_max));
+            cluster_redis_queue_bytes_max = defaults.cluster_redis_queue_bytes_max.max(queue_bytes_for(self.cluster_message_bytes_max));
         }
     }
 }

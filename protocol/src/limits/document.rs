@@ -1,4 +1,4 @@
-//! The bound on a JSON document that a peer sends.
+//! Checks the size of a JSON document that a client sends.
 
 use super::Limit;
 use crate::base::error_code::{ErrorCode, Refusal};

@@ -1,20 +1,23 @@
-//! Estimates an amount in the store, such as an owner's bytes, so that a limit on it needs no
-//! counter row.
+//! Estimates a total in the store, such as the bytes that a user has stored, so that a limit on it
+//! can be enforced without a counter row.
 //!
-//! Counting rows takes linear time. A node therefore adds what it admits to its last count, and
-//! counts again when that count has expired or the limit is near. All times are monotonic.
+//! Counting rows takes linear time. A node therefore adds the amounts that it accepts to its last
+//! count, and counts again only when that count has expired or the limit is near. All times are on
+//! the monotonic clock.
 
 /// The pause after a count, as a multiple of the count's duration.
 const PAUSE_PER_COUNT: u64 = 10;
 
-/// The default has never been counted, so it is expired.
+/// An estimated total. The default value has never been counted, so it is expired.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Estimate {
+    /// The result of the last count.
     counted: u64,
+    /// The amount that this node has accepted since that count.
     added: u64,
     /// A count misses deletions and other nodes' writes, so it is only trusted until this time.
     pub expires_at_ms: u64,
-    /// Being near the limit causes no count before this time.
+    /// Until this time, being near the limit does not cause another count.
     pub paused_until_ms: u64,
 }
 
@@ -35,15 +38,15 @@ impl Estimate {
     }
 
     #[must_use]
-    pub const fn fits(&self, more: u64, limit: u64) -> bool {
-        self.total() + more <= limit
+    pub const fn fits(&self, amount: u64, limit: u64) -> bool {
+        self.total() + amount <= limit
     }
 
-    /// Whether adding `more` would use over a quarter of the room that the last count left. Other
-    /// nodes use the same room.
+    /// Returns whether adding `amount` would use over a quarter of the capacity that remained at
+    /// the last count. The margin is wide because other nodes use the same capacity.
     #[must_use]
-    pub const fn is_near(&self, more: u64, limit: u64) -> bool {
-        self.added + more > limit.saturating_sub(self.counted) / 4
+    pub const fn is_near(&self, amount: u64, limit: u64) -> bool {
+        self.added + amount > limit.saturating_sub(self.counted) / 4
     }
 
     #[must_use]
@@ -65,7 +68,8 @@ impl Estimate {
         self.added += amount;
     }
 
-    /// Never goes below the last count, which may already reflect the removal.
+    /// Subtracts an amount. The total never goes below the last count, which may already reflect
+    /// the removal.
     pub const fn remove(&mut self, amount: u64) {
         self.added = self.added.saturating_sub(amount);
     }
@@ -76,7 +80,8 @@ impl Estimate {
         self.added = 0;
     }
 
-    /// Begins a count during which more may be added. [`Self::finish_count`] keeps those additions.
+    /// Begins a count during which more may be added. [`Self::finish_count`] preserves those
+    /// additions.
     pub const fn begin_count(&mut self) {
         self.set_count(self.total());
     }
@@ -85,7 +90,8 @@ impl Estimate {
         self.counted = counted;
     }
 
-    /// Keeps a client that stays near its limit from occupying the store with counts.
+    /// Delays the next count, so that a client that stays near its limit cannot keep the store busy
+    /// with counting.
     pub const fn pause_after_count(&mut self, took_ms: u64, now_ms: u64) {
         self.paused_until_ms = now_ms + took_ms * PAUSE_PER_COUNT;
     }

@@ -1,4 +1,5 @@
-//! A limit together with the name of its setting, which every refusal at that limit states.
+//! A limit together with the name of its setting, so that an error can tell the operator which
+//! setting to raise.
 
 use std::fmt::Display;
 
@@ -45,7 +46,8 @@ impl Limit<Rate> {
 }
 
 impl Refusal {
-    /// Names the limit that was met, in the message and as the details `setting` and `limit`.
+    /// Adds the limit that was exceeded to the error, both in the message and as the fields
+    /// `setting` and `limit`.
     #[must_use]
     pub fn at<T: Display + Serialize>(self, limit: &Limit<T>) -> Self {
         let message = Some(format!(
@@ -59,7 +61,8 @@ impl Refusal {
 }
 
 impl Limit {
-    /// The refusal of a field that has more than this limit allows, counted in `unit`.
+    /// Builds the error for a field that exceeds this limit. `unit` says what is counted, such as
+    /// "bytes".
     #[must_use]
     pub fn passed_by(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
         Refusal::field(
@@ -70,7 +73,7 @@ impl Limit {
         .at(self)
     }
 
-    /// The refusal of a text field that is empty or longer than this limit allows.
+    /// Builds the error for a text field that is empty or longer than this limit.
     #[must_use]
     pub fn missed_by(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
         Refusal::field(code, field, format!("must have 1 to {} {unit}", self.value)).at(self)

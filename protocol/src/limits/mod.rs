@@ -1,5 +1,5 @@
-//! Every bound on what a peer can make the node hold or do, each named with its unit. All are
-//! configurable under `[limits]`.
+//! The limits on the memory, storage and work that clients and other nodes can demand of a node.
+//! Each name includes its unit, and every limit can be configured under `[limits]`.
 
 mod defaults;
 mod document;
@@ -491,9 +491,11 @@ pub struct Limits {
     pub presence_tells_bytes_max: usize,
 }
 
-/// Bytes a WebSocket header can take: 2, and 8 of length, and 4 of mask.
+/// The maximum size of a WebSocket frame's header: 2 fixed bytes, 8 for the length and 4 for the
+/// mask.
 pub const WEBSOCKET_HEADER_BYTES_MAX: usize = 14;
-/// Bytes of a WebSocket control frame's payload (RFC 6455 §5.5).
+/// The maximum size of a WebSocket control frame's payload (RFC 6455 §5.5).
 pub const CONTROL_PAYLOAD_BYTES_MAX: usize = 125;
-/// Room above `outbound_queue_bytes_max` for replies and closes, which must get out where broadcasts may not.
+/// Extra capacity above `outbound_queue_bytes_max` for replies and close frames. They must still be
+/// sent when the queue is too full for broadcasts.
 pub const OUTBOUND_RESERVE_BYTES: usize = 64 * 1024;

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rate {
-    /// Tokens that come back per `period_ms`.
+    /// The number of tokens that are refilled in each period.
     pub tokens: u32,
     /// Length of the period, in milliseconds.
     pub period_ms: u32,
-    /// Most tokens that can be saved up.
+    /// The maximum number of tokens in the bucket.
     pub burst: u32,
 }
 
@@ -48,7 +48,8 @@ impl std::fmt::Display for Rate {
 /// State of one bucket. Starts full.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenBucket {
-    /// Milli-tokens, so that slow rates lose nothing to rounding. Negative when in debt.
+    /// The balance in thousandths of a token, so that slow rates lose nothing to rounding. It is
+    /// negative when the bucket is in debt.
     milli_tokens: i64,
     refilled_at_ms: u64,
 }
@@ -67,7 +68,8 @@ impl TokenBucket {
     /// Takes `cost` tokens.
     ///
     /// # Errors
-    /// If there are too few, takes none and returns the milliseconds until there are enough.
+    /// Fails if there are too few tokens. No tokens are then taken, and the error is the number of
+    /// milliseconds until there are enough.
     pub fn take(&mut self, rate: Rate, cost: u32, now_ms: u64) -> Result<(), u64> {
         match self.wait_ms(rate, cost, now_ms) {
             0 => {
@@ -78,14 +80,15 @@ impl TokenBucket {
         }
     }
 
-    /// Milliseconds until `cost` tokens are available; 0 if they are now.
+    /// Returns the milliseconds until `cost` tokens are available, or 0 if they are available now.
     pub fn wait_ms(&mut self, rate: Rate, cost: u32, now_ms: u64) -> u64 {
         self.refill(rate, now_ms);
-        let wanted = i64::from(cost) * MILLI;
-        if self.milli_tokens >= wanted {
+        let required = i64::from(cost) * MILLI;
+        if self.milli_tokens >= required {
             return 0;
         }
-        let missing = self.milli_tokens.abs_diff(wanted);
+
+        let missing = self.milli_tokens.abs_diff(required);
         let per_period = u64::from(rate.tokens.max(1)) * MILLI.unsigned_abs();
         (missing * u64::from(rate.period_ms))
             .div_ceil(per_period)
@@ -105,7 +108,7 @@ impl TokenBucket {
         self.milli_tokens = (self.milli_tokens - i64::from(cost) * MILLI).max(floor);
     }
 
-    /// Whole tokens left at `now_ms`.
+    /// Returns the number of tokens left at `now_ms`, rounded down.
     pub fn remaining(&mut self, rate: Rate, now_ms: u64) -> u32 {
         self.refill(rate, now_ms);
         u32::try_from(self.milli_tokens.max(0) / MILLI).unwrap_or(u32::MAX)

@@ -1,4 +1,5 @@
-//! Tenants: whose share a request counts against, and which rates apply to it.
+//! Tenants, the units among which the server divides its capacity fairly. Every request counts
+//! against one tenant, and the kind of tenant decides which rate limits apply.
 
 use std::net::IpAddr;
 
@@ -11,13 +12,15 @@ use crate::limit;
 pub enum Tenant {
     /// A user, with all their agents and apps.
     User(UserId),
-    /// One end user of an app of this user. What they hold counts against that user too.
+    /// One end user of an app that this user owns. The end user's usage also counts against the
+    /// user.
     EndUser(UserId, CredentialId),
-    /// The ownerless agents at one address: anybody may be able to register more of them.
+    /// All agents without an owner at one IP address. They count as one tenant, because anybody may
+    /// be able to register more of them.
     Ownerless(IpAddr),
-    /// An ownerless agent at an address that has no limits of its own.
+    /// An agent without an owner, at an address that is exempt from per-address limits.
     Agent(AgentId),
-    /// All callers from this address that show no valid credential.
+    /// All callers from this address that have no valid credential.
     Anonymous(IpAddr),
 }
 

@@ -1,5 +1,5 @@
-//! The one table of sockets, topics and events. `docs/asyncapi.json` is generated from it, and a
-//! test compares it with the names the code uses.
+//! The catalog of all Phoenix sockets, topics and events. `docs/asyncapi.json` is generated from
+//! it, and a test compares it with the names that the code uses.
 
 mod dealings;
 mod figures;
@@ -13,9 +13,9 @@ use super::topic::Mount;
 /// A topic and its events.
 #[derive(Clone, Copy, Debug)]
 pub struct TopicEntry {
-    /// Name, with its id in braces.
+    /// The topic's name, with a placeholder in braces for the id.
     pub pattern: &'static str,
-    /// Where the topic can be joined.
+    /// The sockets on which the topic can be joined.
     pub mounts: &'static [Mount],
     /// What the topic is for, and who may join.
     pub description: &'static str,
@@ -23,8 +23,9 @@ pub struct TopicEntry {
     pub join: &'static str,
     /// JSON schema of the join reply.
     pub joined: &'static str,
+    /// The events that clients send.
     pub inbound: &'static [EventEntry],
-    /// What the server pushes.
+    /// The events that the server pushes.
     pub outbound: &'static [EventEntry],
 }
 

@@ -4,33 +4,37 @@
 use std::borrow::Cow;
 use std::fmt;
 
-/// Without `charset`, non-browser clients assume Latin-1.
+/// The `charset` is explicit, because clients other than browsers assume Latin-1 without it.
 pub const CONTENT_TYPE: &str = "text/event-stream; charset=utf-8";
 
 /// Forbids caching, and compression by proxies, which would delay events.
 pub const CACHE_CONTROL: &str = "no-store, no-transform";
 
-/// A resume cursor: an event's `id`, which the reader sends as `Last-Event-ID` on reconnect.
+/// A position in a stream. It is sent as an event's `id`, and the reader sends it back as
+/// `Last-Event-ID` when it reconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// After the chunk with this seq; 0 is the start.
+    /// After the chunk with this sequence number. 0 is the start of the stream.
     After(u64),
-    /// After the end of a finished stream whose last chunk has this seq.
+    /// After the end of a finished stream whose last chunk has this sequence number.
     End(u64),
 }
 
 impl Place {
-    /// Parses an event id; `None` if it is not a cursor.
+    /// Parses an event id. Returns `None` if the id is not a cursor.
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         let text = text.trim_matches(|c: char| c.is_whitespace() || c == '"');
-        let seq = |digits: &str| {
-            let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
-            is_number.then(|| digits.parse().ok()).flatten()
+        let parse_seq = |digits: &str| -> Option<u64> {
+            if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+                return None;
+            }
+            digits.parse().ok()
         };
+
         match text.strip_suffix("-end") {
-            Some(last) => seq(last).map(Self::End),
-            None => seq(text).map(Self::After),
+            Some(last) => parse_seq(last).map(Self::End),
+            None => parse_seq(text).map(Self::After),
         }
     }
 }
@@ -44,14 +48,15 @@ impl fmt::Display for Place {
     }
 }
 
-/// Writes the event of a chunk, whose `id` is its seq.
+/// Writes the event for a stream chunk. The event's `id` is the chunk's sequence number.
 pub fn write_chunk(out: &mut Vec<u8>, seq: u64, name: &str, data: &[u8]) {
     out.extend_from_slice(format!("id: {seq}\n").as_bytes());
     write_event(out, None, name, data);
 }
 
-/// Writes an event of a stream that has continued after a restore. Its `id` also names the stream's
-/// generation.
+/// Writes an event of a stream that continued after the store was restored from a backup. A restore
+/// can reuse sequence numbers, so the `id` also contains the stream's generation, which tells the
+/// two histories apart.
 pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &str, data: &[u8]) {
     out.extend_from_slice(format!("id: {seq}@{generation}\n").as_bytes());
     write_event(out, None, name, data);
@@ -59,11 +64,12 @@ pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &
 
 /// Writes an event, optionally with a resume cursor as its id. `data` is JSON without raw line
 /// breaks, so it fits one `data` line.
-pub fn write_event(out: &mut Vec<u8>, place: Option<Place>, name: &str, data: &[u8]) {
+pub fn write_event(out: &mut Vec<u8>, cursor: Option<Place>, name: &str, data: &[u8]) {
     out.reserve(data.len() + name.len() + 64);
-    if let Some(place) = place {
-        // Omit the optional space: scripts parse `id: ` lines as chunk seqs.
-        out.extend_from_slice(format!("id:{place}\n").as_bytes());
+    if let Some(cursor) = cursor {
+        // The optional space is omitted, because scripts treat lines that start with `id: ` as
+        // chunk sequence numbers.
+        out.extend_from_slice(format!("id:{cursor}\n").as_bytes());
     }
     out.extend_from_slice(format!("event: {name}\ndata: ").as_bytes());
     out.extend_from_slice(&one_line(data));
@@ -83,29 +89,30 @@ pub fn write_retry(out: &mut Vec<u8>, wait_ms: u64) {
     out.extend_from_slice(format!("retry: {wait_ms}\n").as_bytes());
 }
 
-/// Escapes U+0085, U+2028 and U+2029, which Python's `splitlines` treats as line ends. In JSON they
-/// occur only in strings, so the value is unchanged; JSON already escapes all other line ends.
+/// Escapes U+0085, U+2028 and U+2029, which Python's `splitlines` treats as line ends. These
+/// characters can occur only inside JSON strings, so escaping them changes no value. JSON already
+/// escapes all other line ends.
 #[must_use]
 pub fn one_line(json: &[u8]) -> Cow<'_, [u8]> {
     let mut out = Vec::new();
-    let mut done = 0;
-    for at in memchr::memchr2_iter(0xC2, 0xE2, json) {
-        let (length, escaped) = match &json[at..] {
+    let mut copied_until = 0;
+    for offset in memchr::memchr2_iter(0xC2, 0xE2, json) {
+        let (length, escaped) = match &json[offset..] {
             [0xC2, 0x85, ..] => (2, br"\u0085"),
             [0xE2, 0x80, 0xA8, ..] => (3, br"\u2028"),
             [0xE2, 0x80, 0xA9, ..] => (3, br"\u2029"),
             _ => continue,
         };
-        out.extend_from_slice(&json[done..at]);
+        out.extend_from_slice(&json[copied_until..offset]);
         out.extend_from_slice(escaped);
-        done = at + length;
+        copied_until = offset + length;
     }
 
-    if done == 0 {
+    if copied_until == 0 {
         return Cow::Borrowed(json);
     }
 
-    out.extend_from_slice(&json[done..]);
+    out.extend_from_slice(&json[copied_until..]);
     Cow::Owned(out)
 }
 

@@ -1,11 +1,12 @@
-//! Sockets, their topics, and the names of events.
+//! The paths of the Phoenix sockets, the topics that each socket serves, and the names of events.
 
 mod unmatched;
 
 pub use self::unmatched::{NOT_JOINED, why_unmatched};
 use crate::base::ids::{AgentId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId};
 
-/// Where a client connects.
+/// One of the URL paths at which a Phoenix socket is served. Each path serves its own set of
+/// topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mount {
     /// `/socket/agent`
@@ -21,7 +22,7 @@ pub enum Mount {
 impl Mount {
     pub const ALL: &'static [Self] = &[Self::Agent, Self::Hirer, Self::Main, Self::User];
 
-    /// Path, without the transport's name.
+    /// Returns the path without the transport's suffix, such as `/websocket`.
     #[must_use]
     pub const fn path(self) -> &'static str {
         match self {
@@ -33,8 +34,8 @@ impl Mount {
     }
 }
 
-/// A topic on a mount. An inner `None` means a known prefix with an invalid id, which nobody may
-/// join.
+/// A parsed topic name. An inner `None` means that the prefix is known but the id is invalid.
+/// Nobody may join such a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Topic {
     /// `agent:<id>`: an agent's own events, and its presence.
@@ -99,15 +100,16 @@ pub const DISCOVERY: &str = "agents:discovery";
 pub const UNPUBLISHED: &str = "agents:unpublished";
 
 impl Topic {
-    /// Parses a topic name; `None` if the mount does not serve it ("unmatched topic").
+    /// Parses a topic name. Returns `None` if this socket does not serve the topic, which clients
+    /// see as "unmatched topic".
     #[must_use]
     pub fn parse(mount: Mount, name: &str) -> Option<Self> {
         if name == DISCOVERY {
             return (mount == Mount::Main).then_some(Self::Discovery);
         }
 
-        let (sort, id) = name.split_once(':')?;
-        match (mount, sort) {
+        let (prefix, id) = name.split_once(':')?;
+        match (mount, prefix) {
             (Mount::Agent, "agent") => Some(Self::Agent(id.parse().ok())),
             (Mount::Hirer, "hirer") => Some(Self::Hirer(id.parse().ok())),
             (Mount::Main, "payment") => Some(Self::Payment(id.parse().ok())),
@@ -121,7 +123,7 @@ impl Topic {
         }
     }
 
-    /// The canonical name; `None` if the id is invalid.
+    /// Returns the canonical name, or `None` if the id is invalid.
     #[must_use]
     pub fn name(self) -> Option<String> {
         match self {
@@ -142,14 +144,14 @@ impl Topic {
 /// Separates a topic from its subtopic. Never occurs in a topic that clients can join.
 const PART: char = '#';
 
-/// An internal subtopic, for events that only some subscribers need. Clients see the parent topic's
-/// name.
+/// Returns the name of an internal subtopic, which carries events that only some subscribers need.
+/// Clients see the parent topic's name.
 #[must_use]
 pub fn part(topic: &str, name: &str) -> String {
     format!("{topic}{PART}{name}")
 }
 
-/// The name that clients know a topic by.
+/// Removes the subtopic, if any, and returns the name that clients see.
 #[must_use]
 pub fn without_part(topic: &str) -> &str {
     topic.split_once(PART).map_or(topic, |(topic, _)| topic)
@@ -157,58 +159,60 @@ pub fn without_part(topic: &str) -> &str {
 
 /// The topic of an agent's own events.
 #[must_use]
-pub fn agent_topic(agent: AgentId) -> String {
-    format!("agent:{agent}")
+pub fn agent_topic(agent_id: AgentId) -> String {
+    format!("agent:{agent_id}")
 }
 
 /// The topic of a user's hirings.
 #[must_use]
-pub fn hirer_topic(user: UserId) -> String {
-    format!("hirer:{user}")
+pub fn hirer_topic(user_id: UserId) -> String {
+    format!("hirer:{user_id}")
 }
 
 /// The topic of an agent's messages.
 #[must_use]
-pub fn messages_topic(agent: AgentId) -> String {
-    format!("messages:{agent}")
+pub fn messages_topic(agent_id: AgentId) -> String {
+    format!("messages:{agent_id}")
 }
 
 /// The topic of a task's output.
 #[must_use]
-pub fn task_stream_topic(task: TaskId) -> String {
-    format!("task_stream:{task}")
+pub fn task_stream_topic(task_id: TaskId) -> String {
+    format!("task_stream:{task_id}")
 }
 
 #[must_use]
-pub fn payment_topic(channel: PaymentChannelId) -> String {
-    format!("payment:{channel}")
+pub fn payment_topic(channel_id: PaymentChannelId) -> String {
+    format!("payment:{channel_id}")
 }
+
 /// The topic of a task's channel.
 #[must_use]
-pub fn task_topic(task: TaskId) -> String {
-    format!("task:{task}")
+pub fn task_topic(task_id: TaskId) -> String {
+    format!("task:{task_id}")
 }
 
 /// Internal topic that carries a task channel's events between nodes. Clients cannot join it.
 #[must_use]
-pub fn task_channel_topic(task: TaskId) -> String {
-    format!("task_channel:{task}")
+pub fn task_channel_topic(task_id: TaskId) -> String {
+    format!("task_channel:{task_id}")
 }
 
 #[must_use]
-pub fn negotiation_topic(negotiation: NegotiationId) -> String {
-    format!("negotiation:{negotiation}")
+pub fn negotiation_topic(negotiation_id: NegotiationId) -> String {
+    format!("negotiation:{negotiation_id}")
 }
 
 #[must_use]
-pub fn team_topic(team: TeamId) -> String {
-    format!("team:{team}")
+pub fn team_topic(team_id: TeamId) -> String {
+    format!("team:{team_id}")
 }
 
-/// Internal topic used to close one member's joins of a team. Clients cannot join it.
+/// The internal topic through which one member's subscriptions to a team are closed. Clients cannot
+/// join it.
 #[must_use]
-pub fn team_member_topic(team: TeamId, agent: AgentId) -> String {
-    format!("team:{team}:{agent}")
+pub fn team_member_topic(team_id: TeamId, agent_id: AgentId) -> String {
+    format!("team:{team_id}:{agent_id}")
 }
 
 /// Event names. Their payloads are described in [`crate::wire::catalog`].
@@ -229,11 +233,11 @@ pub mod event {
     pub const TASK_CREATE: &str = "task.create";
     /// A client answers questions.
     pub const TASK_ANSWER: &str = "task.answer";
-    /// A party writes to a task.
+    /// A task's client or provider sends a message about the task.
     pub const TASK_MESSAGE: &str = "task.message";
     /// A client cancels a task.
     pub const TASK_CANCEL: &str = "task.cancel";
-    /// A party reads a task's history.
+    /// A task's client or provider reads the task's history.
     pub const TASK_HISTORY: &str = "task.history";
     /// A client adds a turn.
     pub const CONVERSATION_SEND: &str = "conversation.send";
@@ -255,7 +259,7 @@ pub mod event {
     pub const TASK_OFFERED: &str = "task.offered";
     /// Tells a worker that its claim has ended.
     pub const TASK_REVOKED: &str = "task.revoked";
-    /// Tells a worker that has kept its claim of an answer.
+    /// Tells a worker that still has its claim on a task that a question was answered.
     pub const TASK_ANSWERED: &str = "task.answered";
     /// Tells a task's provider that the task has a new event.
     pub const TASK_EVENT: &str = "task.event";

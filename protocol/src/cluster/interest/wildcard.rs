@@ -1,9 +1,10 @@
-//! Lets agents join a large cluster without a round trip to every peer.
+//! Lets agents join their topics in a large cluster without a round trip to every other node.
 //!
-//! A node at which many agents join subscribes to all agents' topics with a wildcard. Once its
-//! peers have acknowledged that, a join is complete at once, and the topics are announced together
-//! each second. The node withdraws the wildcard when the joins stop, or when publications that it
-//! does not want cost more than the joins save.
+//! Normally, a join completes only after every peer has acknowledged the subscription to its topic.
+//! A node at which many agents join therefore subscribes to all agents' topics with a wildcard.
+//! Once its peers have acknowledged the wildcard, a join completes immediately, and the individual
+//! topics are announced together once a second. The node withdraws the wildcard when the joins
+//! stop, or when the unneeded events that it receives cost more than the joins save.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +15,14 @@ use crate::base::node_key::NodeKey;
 use crate::wire::topic::without_part;
 
 const ALL_AGENTS: SmolStr = SmolStr::new_static("agent:*");
-/// With fewer, the round trips cost less than the rest of a join.
+/// With fewer peers than this, the round trips cost less than the rest of a join, so the wildcard
+/// is not used.
 const PEERS_MIN: usize = 5;
 /// The wildcard itself costs about as much as this many joins.
 const JOINS_PER_SECOND_MIN: usize = 2;
-/// The credit of more joins than this is not saved up.
+/// The credit is capped at the amount that this many joins earn.
 const CREDITED_JOINS_MAX: usize = 64;
-/// A payload of this size costs as much as another message.
+/// An unneeded event uses one extra credit for each this many bytes of payload.
 const BYTES_PER_CREDIT: usize = 4_096;
 const PAUSE_SECONDS: u8 = 30;
 
@@ -30,9 +32,10 @@ pub(super) struct Wildcard {
     joins: usize,
     /// Topics that were subscribed or released since the last announcement.
     changed: BTreeSet<SmolStr>,
-    /// How many unwanted publications may still come. A join earns one for each peer.
+    /// How many more unneeded events this node accepts before it withdraws the wildcard. Each join
+    /// adds one credit for each peer.
     credit: usize,
-    /// Until the wildcard may be used again, after the credit ran out.
+    /// The seconds until the wildcard may be used again, after the credit ran out.
     pause_seconds: u8,
 }
 
@@ -43,7 +46,8 @@ pub fn matches_wildcard(topic: &str) -> bool {
 }
 
 impl Interests {
-    /// The peers to which a publication goes, by its topic or by their wildcard.
+    /// Returns the peers that must receive an event on this topic, because they subscribe to the
+    /// topic or to the wildcard.
     #[must_use]
     pub fn recipients(&self, topic: &str) -> Vec<NodeKey> {
         let exact = self.wanted_by(topic);
@@ -59,7 +63,8 @@ impl Interests {
             .collect()
     }
 
-    /// Call once a second.
+    /// Announces the deferred topics, and withdraws the wildcard if no agent has joined. Call this
+    /// once a second.
     pub fn second_passed(&mut self) -> ToSend {
         self.wildcard.pause_seconds = self.wildcard.pause_seconds.saturating_sub(1);
         let joins = std::mem::take(&mut self.wildcard.joins);
@@ -70,7 +75,8 @@ impl Interests {
         }
     }
 
-    /// Counts a peer's publication on a topic that the wildcard matches.
+    /// Accounts for an event from a peer on a topic that the wildcard matches. If the event was
+    /// unneeded and the credit has run out, the wildcard is withdrawn.
     pub fn received(&mut self, topic: &str, bytes: usize) -> ToSend {
         if !self.mine.contains_key(&ALL_AGENTS) || self.mine.contains_key(topic) {
             return Vec::new();
@@ -90,23 +96,24 @@ impl Interests {
 
     /// Counts a new topic, and subscribes to the wildcard if that has become worthwhile.
     pub(super) fn count_join(&mut self, topic: &str) -> ToSend {
-        let peers = self.peers.len();
-        if !matches_wildcard(topic) || peers < PEERS_MIN {
+        let peer_count = self.peers.len();
+        if !matches_wildcard(topic) || peer_count < PEERS_MIN {
             return Vec::new();
         }
 
         self.wildcard.joins += 1;
-        self.wildcard.credit = (self.wildcard.credit + peers).min(CREDITED_JOINS_MAX * peers);
-        let is_due =
+        self.wildcard.credit =
+            (self.wildcard.credit + peer_count).min(CREDITED_JOINS_MAX * peer_count);
+        let is_worthwhile =
             self.wildcard.joins >= JOINS_PER_SECOND_MIN && self.wildcard.pause_seconds == 0;
-        if is_due && !self.mine.contains_key(&ALL_AGENTS) && self.all_know_wildcard() {
+        if is_worthwhile && !self.mine.contains_key(&ALL_AGENTS) && self.all_know_wildcard() {
             return self.announce(&ALL_AGENTS).0;
         }
         Vec::new()
     }
 
-    /// Leaves a topic's change for the next announcement, if every peer already sends its
-    /// publications here.
+    /// Defers the announcement of a topic if the wildcard already makes every peer forward its
+    /// events. Returns whether the announcement was deferred.
     pub(super) fn defer(&mut self, topic: &str) -> bool {
         let is_covered =
             matches_wildcard(topic) && self.is_wildcard_confirmed() && self.all_know_wildcard();
@@ -119,7 +126,7 @@ impl Interests {
     fn is_wildcard_confirmed(&self) -> bool {
         self.mine
             .get(&ALL_AGENTS)
-            .is_some_and(|mine| mine.unconfirmed.is_empty())
+            .is_some_and(|local| local.unconfirmed.is_empty())
     }
 
     fn all_know_wildcard(&self) -> bool {
@@ -127,11 +134,12 @@ impl Interests {
     }
 
     fn withdraw_wildcard(&mut self) -> ToSend {
-        // The topics go first, so that a peer always knows either them or the wildcard.
-        let mut send = self.announce_changed();
+        // Announce the individual topics first, so that a peer always has either those or the
+        // wildcard.
+        let mut outgoing = self.announce_changed();
         self.mine.remove(&ALL_AGENTS);
-        send.extend(self.announce_unconfirmed(&[ALL_AGENTS]));
-        send
+        outgoing.extend(self.announce_unconfirmed(&[ALL_AGENTS]));
+        outgoing
     }
 
     fn announce_changed(&mut self) -> ToSend {

@@ -1,11 +1,12 @@
-//! The entries of channels at `/v1`, which go only to the nodes that watch them.
+//! Replicates the presence entries (the members) of realtime channels, which clients use at `/v1`.
+//! These entries are sent only to the nodes that watch the channel's presence.
 //!
-//! All nodes get one *summary* for each node and channel: how many entries it has there, and
-//! whether it watches. The entries themselves are replicated to each peer separately, by a second
-//! [`Own`] and [`Replica`] for that pair.
+//! For each channel, a node sends all its peers a *summary*, which says how many entries the node
+//! has in the channel and whether it watches the channel. The entries themselves are replicated to
+//! each peer separately, with a second [`Own`] and [`Replica`] for that pair of nodes.
 //!
-//! An older node knows nothing of this. While one is up, new entries go to all nodes, and stay
-//! there until they leave.
+//! Nodes of older releases do not support this. While such a node is up, new entries are sent to
+//! all nodes like those of any other topic, and they stay on all nodes until they are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,13 +21,15 @@ use crate::agents::presence::{Meta, TrackId, track_id};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 
-/// The topic of the summaries. Their keys are the channels' topics.
+/// The internal presence topic in which the summaries are replicated. The key of a summary is its
+/// channel's topic.
 pub(super) const SUMMARIES: SmolStr = SmolStr::new_static("v1-summaries");
 
 pub(super) fn is_channel(topic: &str) -> bool {
     topic.starts_with("v1:") || topic.starts_with("v1-long:")
 }
 
+/// One node's part in one channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Summary {
     count: usize,
@@ -34,7 +37,8 @@ struct Summary {
 }
 
 impl Summary {
-    /// `None` if there is nothing to say.
+    /// Converts the summary into a presence entry. Returns `None` if the node neither has entries
+    /// in the channel nor watches it.
     fn meta(self) -> Option<Arc<Meta>> {
         let phx_ref = smol_str::format_smolstr!("{}-{}", self.count, self.is_watching);
         let meta = Meta {
@@ -48,7 +52,7 @@ impl Summary {
     }
 }
 
-/// How many entries a peer has in a channel, if it has said so.
+/// Returns how many entries a peer has in a channel, if the peer has sent a summary.
 pub(super) fn count_at(peer: &Replica, topic: &SmolStr) -> Option<usize> {
     let meta = peer
         .state()
@@ -62,6 +66,7 @@ struct Peer {
     sent: Own,
     received: Replica,
     watched: BTreeSet<SmolStr>,
+    /// Whether the peer runs an older release that does not support summaries.
     is_older: bool,
 }
 
@@ -82,26 +87,29 @@ impl Peer {
 
 #[derive(Debug)]
 pub(super) struct Channels {
-    /// By topic, key and track; without those that go to all nodes.
+    /// The local entries by topic, key and track id. Entries that are sent to all nodes are not
+    /// included.
     entries: BTreeMap<(SmolStr, SmolStr, TrackId), Arc<Meta>>,
     summaries: BTreeMap<SmolStr, Summary>,
+    /// The channels whose summaries have changed since they were last recorded.
     changed: BTreeSet<SmolStr>,
     peers: BTreeMap<SmolStr, Peer>,
-    /// Above every version that a former peer has, since it may come back without having noticed
-    /// that it was down.
+    /// The version at which replication to a new peer starts. It is higher than any version that
+    /// was sent to a removed peer, because that peer may return with its old replica, unaware that
+    /// it was considered down.
     first_version: u64,
     bounds: Bounds,
 }
 
 impl Channels {
-    pub const fn new(bounds: Bounds) -> Self {
+    pub const fn new(limits: Bounds) -> Self {
         Self {
             entries: BTreeMap::new(),
             summaries: BTreeMap::new(),
             changed: BTreeSet::new(),
             peers: BTreeMap::new(),
             first_version: 0,
-            bounds,
+            bounds: limits,
         }
     }
 
@@ -114,6 +122,7 @@ impl Channels {
         self.summary(topic).is_watching = is_watching;
     }
 
+    /// Adds or updates a local entry. `shared` contains the entries that are sent to all nodes.
     /// Returns `false` if the entry is too large to replicate.
     pub fn put(&mut self, id: EntryId, meta: Arc<Meta>, shared: &mut Own) -> bool {
         let is_shared =
@@ -146,9 +155,9 @@ impl Channels {
             .remove(&(id.topic.clone(), id.key.clone(), id.track));
         if removed.is_some() || shared.state().get(&id).is_some() {
             self.summary(&id.topic).count -= 1;
-            self.peers
-                .values_mut()
-                .for_each(|peer| peer.sent.remove(id.clone(), &self.bounds));
+            for peer in self.peers.values_mut() {
+                peer.sent.remove(id.clone(), &self.bounds);
+            }
             shared.remove(id, &self.bounds);
         }
     }
@@ -177,8 +186,8 @@ impl Channels {
     pub fn push(&mut self, out: &mut Outcome) {
         let history_bytes_max = self.bounds.history_bytes_max / self.peers.len().max(1);
         for peer in self.peers.values_mut().filter(|peer| peer.sent.has_news()) {
-            let news = peer.sent.news(&self.bounds, true);
-            peer.send(news, out);
+            let messages = peer.sent.news(&self.bounds, true);
+            peer.send(messages, out);
             peer.sent.trim_history(history_bytes_max);
         }
     }
@@ -221,7 +230,8 @@ impl Channels {
         out.changes.extend(peer.received.into_removals());
     }
 
-    /// Sends all entries to all nodes from now on, for as long as the older `node` is up.
+    /// Records that `node` runs an older release. While it is up, all entries are sent to all
+    /// nodes.
     pub fn note_older(&mut self, node: &NodeKey, shared: &mut Own) {
         let Some(older) = self.peers.get_mut(&node.name) else {
             return;
@@ -232,7 +242,8 @@ impl Channels {
         }
     }
 
-    /// Starts or stops sending a channel's entries, as a peer's summary asks.
+    /// Starts or stops sending a channel's entries to a peer, depending on whether its summary says
+    /// that it watches the channel.
     pub fn note_summary(&mut self, node: &NodeKey, change: Change) {
         let Some(peer) = self.peers.get_mut(&node.name) else {
             return;
@@ -254,7 +265,9 @@ impl Channels {
         }
 
         let from_topic = self.entries.range((topic.clone(), SmolStr::default(), 0)..);
-        for ((_, key, track), meta) in from_topic.take_while(|((of, ..), _)| *of == topic) {
+        for ((_, key, track), meta) in
+            from_topic.take_while(|((entry_topic, ..), _)| *entry_topic == topic)
+        {
             let id = EntryId::new(&topic, key, *track);
             if summary.is_watching {
                 peer.sent.put(id, meta.clone(), &self.bounds);
@@ -264,7 +277,8 @@ impl Channels {
         }
     }
 
-    /// `shared` has the entries that this peer sends to all nodes.
+    /// Handles a peer's message about channel entries. `shared` contains the entries that the peer
+    /// sends to all nodes.
     pub fn receive(&mut self, from: &NodeKey, message: Message, shared: &State, out: &mut Outcome) {
         let Some(peer) = self.peers.get_mut(&from.name) else {
             return;
@@ -283,7 +297,7 @@ impl Channels {
         );
 
         peer.send(inner.messages.into_iter().map(|(_, message)| message), out);
-        // An entry that has moved there has not left.
+        // An entry that has only moved to `shared` must not be reported as removed.
         out.changes.extend(
             inner
                 .changes

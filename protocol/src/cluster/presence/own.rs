@@ -1,8 +1,9 @@
-//! Replicates this node's presence entries to the others.
+//! The sending side of presence replication. It records this node's presence entries (who is online
+//! in which topic), and builds the messages that carry them to the other nodes.
 //!
-//! A peer that missed little gets the changes from a bounded history. Otherwise it requests the
-//! full state a few pieces at a time and applies it once complete, so a large fleet neither fills
-//! the link's queue nor appears in part.
+//! A peer that has missed a few changes gets them from a bounded history. Otherwise, the peer
+//! requests a snapshot, a few pieces at a time, and applies it once it is complete. A large
+//! snapshot therefore neither fills the connection's queue nor becomes visible in part.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,9 +21,9 @@ const FROZEN_SECONDS: u32 = 5;
 pub(super) struct Own {
     state: State,
     recording: bool,
-    /// The newest changes, oldest first; the last led to the state's version.
+    /// The newest changes, oldest first. The last change produced the current version.
     history: VecDeque<Logged>,
-    /// Bytes of all changes ever logged.
+    /// The total size of all changes that have ever been added to the history.
     logged_bytes: u64,
     /// The last version broadcast to the peers.
     told: u64,
@@ -32,7 +33,7 @@ pub(super) struct Own {
 #[derive(Debug)]
 struct Logged {
     change: Change,
-    /// Bytes of all changes before this one.
+    /// The total size of all changes before this one.
     bytes_before: u64,
 }
 
@@ -42,7 +43,7 @@ struct PinnedSnapshot {
     version: u64,
     hash: u64,
     entries: Vec<(EntryId, Arc<Meta>)>,
-    /// Seconds since the snapshot was last asked for.
+    /// The seconds since a peer last requested a piece of the snapshot.
     unused: u32,
 }
 
@@ -58,14 +59,14 @@ impl Own {
         }
     }
 
-    /// No entries, at a version that has been sent.
+    /// Creates an empty state at `version`, and treats that version as already sent.
     pub fn starting_at(version: u64) -> Self {
-        let mut own = Self {
+        let mut entries = Self {
             told: version,
             ..Self::new(0)
         };
-        own.state.set_version(version);
-        own
+        entries.state.set_version(version);
+        entries
     }
 
     pub fn is_recording(&self) -> bool {
@@ -88,12 +89,12 @@ impl Own {
         self.told < self.version()
     }
 
-    /// Adds or updates an entry. If it or its name is too large to replicate, removes it instead,
-    /// since the peers' copy is stale, and returns `false`.
-    pub fn put(&mut self, id: EntryId, meta: Arc<Meta>, bounds: &Bounds) -> bool {
+    /// Adds or updates an entry. If the entry or its name is too large to replicate, this returns
+    /// `false` and removes the entry instead, because the peers' copy would be stale.
+    pub fn put(&mut self, id: EntryId, meta: Arc<Meta>, limits: &Bounds) -> bool {
         let bytes = bytes_max_of(&id, &meta);
-        if !bounds.admits(&id, &meta) {
-            self.remove(id, bounds);
+        if !limits.admits(&id, &meta) {
+            self.remove(id, limits);
             return false;
         }
 
@@ -103,29 +104,30 @@ impl Own {
                 meta: Some(meta),
             },
             bytes,
-            bounds,
+            limits,
         );
         true
     }
 
-    /// Removes an entry. No change is logged for one that was too large to record.
-    pub fn remove(&mut self, id: EntryId, bounds: &Bounds) {
+    /// Removes an entry. Nothing is logged for an entry that was never recorded because it was too
+    /// large.
+    pub fn remove(&mut self, id: EntryId, limits: &Bounds) {
         /// Size of a removal, excluding its key and topic.
         const REMOVAL_BYTES: usize = 32;
         if self.state.get(&id).is_some() {
             let bytes = REMOVAL_BYTES + id.key.len() + id.topic.len();
-            self.log(Change { id, meta: None }, bytes, bounds);
+            self.log(Change { id, meta: None }, bytes, limits);
         }
     }
 
-    fn log(&mut self, change: Change, bytes: usize, bounds: &Bounds) {
+    fn log(&mut self, change: Change, bytes: usize, limits: &Bounds) {
         self.history.push_back(Logged {
             change: change.clone(),
             bytes_before: self.logged_bytes,
         });
         self.logged_bytes += u64::try_from(bytes).unwrap_or(u64::MAX);
         self.state.apply(change);
-        self.trim_history(bounds.history_bytes_max);
+        self.trim_history(limits.history_bytes_max);
     }
 
     pub fn trim_history(&mut self, bytes_max: usize) {
@@ -146,17 +148,17 @@ impl Own {
     }
 
     fn logged_after(&self, version: u64) -> impl Iterator<Item = &Logged> {
-        let known = usize::try_from(version - self.history_from()).unwrap_or(usize::MAX);
-        self.history.iter().skip(known)
+        let skipped = usize::try_from(version - self.history_from()).unwrap_or(usize::MAX);
+        self.history.iter().skip(skipped)
     }
 
-    /// The changes since the last call. If the history no longer reaches that far, peers see a gap
-    /// and request the rest.
-    pub fn news(&mut self, bounds: &Bounds, wanted: bool) -> Vec<Message> {
+    /// Marks the changes since the last call as sent, and returns them if `build_messages` is true.
+    /// If some have already left the history, the peers see a gap and request what is missing.
+    pub fn news(&mut self, limits: &Bounds, build_messages: bool) -> Vec<Message> {
         let from = self.told.max(self.history_from());
         self.told = self.version();
-        if wanted {
-            self.runs(from, bounds, usize::MAX)
+        if build_messages {
+            self.runs(from, limits, usize::MAX)
         } else {
             Vec::new()
         }
@@ -171,30 +173,36 @@ impl Own {
     }
 
     /// Responds to a request for the changes after a version.
-    pub fn changes_after(&mut self, after: u64, bounds: &Bounds) -> Vec<Message> {
+    pub fn changes_after(&mut self, after: u64, limits: &Bounds) -> Vec<Message> {
         if after >= self.version() {
             return vec![self.digest()];
         }
 
-        let is_less = |first: &Logged| {
+        // Changes are sent only if they are no larger than a snapshot, or fit in a single piece.
+        let is_cheaper_than_snapshot = |first: &Logged| {
             let bytes = self.logged_bytes - first.bytes_before;
             bytes
-                <= u64::try_from(self.state.bytes().max(bounds.piece_bytes_max)).unwrap_or(u64::MAX)
+                <= u64::try_from(self.state.bytes().max(limits.piece_bytes_max)).unwrap_or(u64::MAX)
         };
-        if after >= self.history_from() && self.logged_after(after).next().is_some_and(is_less) {
-            return self.runs(after, bounds, bounds.answer_pieces_max);
+        if after >= self.history_from()
+            && self
+                .logged_after(after)
+                .next()
+                .is_some_and(is_cheaper_than_snapshot)
+        {
+            return self.runs(after, limits, limits.answer_pieces_max);
         }
-        self.whole(after + 1, 0, bounds)
+        self.whole(after + 1, 0, limits)
     }
 
-    /// The changes after a version, in at most `runs_max` runs.
-    fn runs(&self, mut from: u64, bounds: &Bounds, runs_max: usize) -> Vec<Message> {
-        let mut runs = Vec::new();
+    /// Encodes the changes after version `from` in at most `batches_max` messages.
+    fn runs(&self, mut from: u64, limits: &Bounds, batches_max: usize) -> Vec<Message> {
+        let mut batches = Vec::new();
         let mut writer = Writer::default();
         let mut logged = self.logged_after(from).peekable();
-        while logged.peek().is_some() && runs.len() < runs_max {
+        while logged.peek().is_some() && batches.len() < batches_max {
             while logged
-                .next_if(|next| writer.add(&next.change.id, next.change.meta.as_ref(), bounds))
+                .next_if(|next| writer.add(&next.change.id, next.change.meta.as_ref(), limits))
                 .is_some()
             {}
 
@@ -203,8 +211,8 @@ impl Own {
                 break;
             }
 
-            let rest = Rest::of(logged.peek().is_some(), runs.len() + 1 == runs_max);
-            runs.push(Message::Changes {
+            let rest = Rest::of(logged.peek().is_some(), batches.len() + 1 == batches_max);
+            batches.push(Message::Changes {
                 from,
                 count,
                 rest,
@@ -213,16 +221,19 @@ impl Own {
             from += count;
         }
 
-        runs
+        batches
     }
 
-    /// Pieces of a snapshot at `version` or later. Resumes at entry `at` if the version matches.
-    pub fn whole(&mut self, version: u64, at: u64, bounds: &Bounds) -> Vec<Message> {
+    /// Returns pieces of a snapshot that has `version` or a later version. If the version matches
+    /// exactly, the transfer resumes at the entry with index `offset`.
+    pub fn whole(&mut self, version: u64, offset: u64, limits: &Bounds) -> Vec<Message> {
         let history_from = self.history_from();
-        let frozen = match self.frozen.take() {
-            Some(kept) if kept.version == version => kept,
+        let snapshot = match self.frozen.take() {
+            Some(pinned) if pinned.version == version => pinned,
             // Share a later snapshot that others are fetching, if the history continues from it.
-            Some(kept) if kept.unused == 0 && kept.version >= history_from.max(version) => kept,
+            Some(pinned) if pinned.unused == 0 && pinned.version >= history_from.max(version) => {
+                pinned
+            }
             _ => PinnedSnapshot {
                 version: self.version(),
                 hash: self.state.hash(),
@@ -235,8 +246,12 @@ impl Own {
             },
         };
 
-        let at = if frozen.version == version { at } else { 0 };
-        let pieces = frozen.pieces(usize::try_from(at).unwrap_or(usize::MAX), bounds);
+        let offset = if snapshot.version == version {
+            offset
+        } else {
+            0
+        };
+        let pieces = snapshot.pieces(usize::try_from(offset).unwrap_or(usize::MAX), limits);
 
         // Drop the snapshot after its last piece, so the next peer gets a fresh one. A peer in
         // mid-transfer can continue if nothing has changed.
@@ -249,16 +264,16 @@ impl Own {
         );
         self.frozen = (!is_done).then_some(PinnedSnapshot {
             unused: 0,
-            ..frozen
+            ..snapshot
         });
         pieces
     }
 
-    /// Call every second: expires an unused snapshot.
+    /// Drops the snapshot if no peer has requested it for a while. Call this every second.
     pub fn thaw(&mut self) {
-        if let Some(frozen) = &mut self.frozen {
-            frozen.unused += 1;
-            if frozen.unused > FROZEN_SECONDS {
+        if let Some(snapshot) = &mut self.frozen {
+            snapshot.unused += 1;
+            if snapshot.unused > FROZEN_SECONDS {
                 self.frozen = None;
             }
         }
@@ -266,28 +281,28 @@ impl Own {
 }
 
 impl PinnedSnapshot {
-    fn pieces(&self, mut at: usize, bounds: &Bounds) -> Vec<Message> {
+    fn pieces(&self, mut offset: usize, limits: &Bounds) -> Vec<Message> {
         let mut pieces = Vec::new();
         let mut writer = Writer::default();
-        let mut is_last = at > self.entries.len();
-        while !is_last && pieces.len() < bounds.answer_pieces_max {
-            let taken = |(id, meta): &&(EntryId, Arc<Meta>)| writer.add(id, Some(meta), bounds);
-            let taken = self.entries[at..].iter().take_while(taken).count();
+        let mut is_last = offset > self.entries.len();
+        while !is_last && pieces.len() < limits.answer_pieces_max {
+            let try_add = |(id, meta): &&(EntryId, Arc<Meta>)| writer.add(id, Some(meta), limits);
+            let added = self.entries[offset..].iter().take_while(try_add).count();
             let (count, run) = writer.end();
-            is_last = at + taken == self.entries.len();
-            if taken == 0 && !is_last {
+            is_last = offset + added == self.entries.len();
+            if added == 0 && !is_last {
                 break;
             }
 
             pieces.push(Message::Piece {
                 version: self.version,
                 hash: self.hash,
-                at: u64::try_from(at).unwrap_or(u64::MAX),
+                at: u64::try_from(offset).unwrap_or(u64::MAX),
                 count,
-                rest: Rest::of(!is_last, pieces.len() + 1 == bounds.answer_pieces_max),
+                rest: Rest::of(!is_last, pieces.len() + 1 == limits.answer_pieces_max),
                 run,
             });
-            at += taken;
+            offset += added;
         }
 
         pieces

@@ -1,4 +1,6 @@
-//! A node's replica of one peer's presence entries.
+//! The receiving side of presence replication. A replica is this node's copy of one peer's presence
+//! entries (who is online in which topic). It applies the peer's changes in order, and requests
+//! missed changes or a snapshot when it falls behind.
 
 use std::collections::VecDeque;
 
@@ -9,34 +11,36 @@ use super::{Bounds, Message, NodeKey, Outcome, Rest, Run, Tell, wire};
 #[derive(Debug)]
 pub(super) struct Replica {
     node: NodeKey,
+    /// A number that stands for the peer in this process. It is part of the ids of the peer's
+    /// entries, which makes them unique.
     origin: u16,
     state: State,
     gathering: Option<Gathering>,
     /// Whether a request is outstanding.
     asked: bool,
-    /// Whether an answer has come since the last digest of this node.
+    /// Whether any changes or snapshot pieces have arrived in the current second.
     progressed: bool,
     /// Whether the entries differ from the writer's at this version. Only a snapshot repairs that.
     diverged: bool,
     /// Whether some entries were rejected, so hashes cannot be compared.
     incomplete: bool,
-    /// Events that wait for a version, oldest first.
+    /// Events that are buffered until the replica reaches their version, oldest first.
     tells: VecDeque<Tell>,
     tells_bytes: usize,
 }
 
-/// A full state that is being assembled from pieces.
+/// A snapshot that is being assembled from pieces.
 #[derive(Debug)]
 struct Gathering {
     version: u64,
     hash: u64,
-    /// Entries received so far, including rejected ones.
+    /// The number of entries received so far, including rejected entries.
     at: u64,
     state: State,
     incomplete: bool,
 }
 
-/// A received run of changes or snapshot piece.
+/// The content of a received batch of changes or piece of a snapshot.
 struct Part {
     count: u64,
     rest: Rest,
@@ -71,18 +75,22 @@ impl Replica {
         &self.state
     }
 
-    /// A removal for every entry.
+    /// Consumes the replica and returns a removal for each of its entries.
     pub fn into_removals(self) -> impl Iterator<Item = Change> {
         let ids: Vec<_> = self.state.iter().map(|(id, _)| id.clone()).collect();
         ids.into_iter().map(|id| Change { id, meta: None })
     }
 
-    /// Allows a request that made no progress for a second to be retried.
+    /// Allows a request to be repeated if it has made no progress for a second. Call this every
+    /// second.
     pub fn second_passed(&mut self) {
-        self.asked &= std::mem::take(&mut self.progressed);
+        if !self.progressed {
+            self.asked = false;
+        }
+        self.progressed = false;
     }
 
-    pub fn receive(&mut self, message: Message, bounds: &Bounds, out: &mut Outcome) {
+    pub fn receive(&mut self, message: Message, limits: &Bounds, out: &mut Outcome) {
         match message {
             Message::Changes {
                 from,
@@ -90,9 +98,9 @@ impl Replica {
                 rest,
                 run,
             } => {
-                self.changes(from, Part { count, rest, run }, bounds, out);
+                self.changes(from, Part { count, rest, run }, limits, out);
             }
-            Message::Digest { version, hash, .. } => self.digest(version, hash, bounds, out),
+            Message::Digest { version, hash, .. } => self.digest(version, hash, limits, out),
             Message::Piece {
                 version,
                 hash,
@@ -101,10 +109,10 @@ impl Replica {
                 rest,
                 run,
             } => {
-                self.piece(version, hash, at, Part { count, rest, run }, bounds, out);
+                self.piece(version, hash, at, Part { count, rest, run }, limits, out);
             }
-            Message::Tell(tell) => {
-                self.tell(tell, bounds, out);
+            Message::Tell(event) => {
+                self.tell(event, limits, out);
                 return;
             }
             Message::Wanted { .. } | Message::WholeWanted { .. } | Message::Channels(_) => return,
@@ -116,10 +124,10 @@ impl Replica {
     /// Requests the next snapshot pieces or the missing changes.
     pub fn ask(&mut self, out: &mut Outcome) {
         self.asked = true;
-        let wanted = match &self.gathering {
-            Some(gathering) => Message::WholeWanted {
-                version: gathering.version,
-                at: gathering.at,
+        let request = match &self.gathering {
+            Some(partial) => Message::WholeWanted {
+                version: partial.version,
+                at: partial.at,
             },
             None if self.diverged => Message::WholeWanted {
                 version: self.state.version(),
@@ -130,11 +138,11 @@ impl Replica {
             },
         };
 
-        match wanted {
+        match request {
             Message::Wanted { .. } => out.counts.asked_for_changes += 1,
             _ => out.counts.asked_for_all += 1,
         }
-        out.messages.push((self.node.clone(), wanted));
+        out.messages.push((self.node.clone(), request));
     }
 
     fn ask_unless_asked(&mut self, out: &mut Outcome) {
@@ -143,9 +151,9 @@ impl Replica {
         }
     }
 
-    fn changes(&mut self, from: u64, part: Part, bounds: &Bounds, out: &mut Outcome) {
+    fn changes(&mut self, from: u64, batch: Part, limits: &Bounds, out: &mut Outcome) {
         let version = self.state.version();
-        if from.checked_add(part.count).is_none() {
+        if from.checked_add(batch.count).is_none() {
             out.counts.malformed += 1;
             return;
         }
@@ -157,48 +165,48 @@ impl Replica {
             return;
         }
 
-        let known = version - from;
-        if known < part.count {
-            let Ok(changes) = wire::read(&part.run, part.count, self.origin, bounds) else {
+        let already_applied = version - from;
+        if already_applied < batch.count {
+            let Ok(changes) = wire::read(&batch.run, batch.count, self.origin, limits) else {
                 out.counts.malformed += 1;
                 return;
             };
 
-            let known = usize::try_from(known).unwrap_or(usize::MAX);
-            for change in changes.into_iter().skip(known) {
-                self.apply(change, bounds, out);
+            let already_applied = usize::try_from(already_applied).unwrap_or(usize::MAX);
+            for change in changes.into_iter().skip(already_applied) {
+                self.apply(change, limits, out);
             }
 
             self.progressed = true;
             if self
                 .gathering
                 .as_ref()
-                .is_some_and(|gathering| gathering.version <= self.state.version())
+                .is_some_and(|partial| partial.version <= self.state.version())
             {
                 self.gathering = None;
             }
         }
 
-        match part.rest {
+        match batch.rest {
             Rest::Ask if self.asked => self.ask(out),
             Rest::Nothing if self.gathering.is_none() => self.asked = false,
             _ => {}
         }
     }
 
-    fn apply(&mut self, change: Change, bounds: &Bounds, out: &mut Outcome) {
-        let known = self.state.get(&change.id);
-        if change.meta.is_none() && known.is_none() {
+    fn apply(&mut self, change: Change, limits: &Bounds, out: &mut Outcome) {
+        let existing = self.state.get(&change.id);
+        if change.meta.is_none() && existing.is_none() {
             // The entry was rejected earlier.
             self.state.skip();
             return;
         }
 
         let fits = change.meta.as_ref().is_none_or(|meta| {
-            let freed = known.map_or(0, |known| entry_bytes(&change.id, known));
-            self.state.len() < bounds.entries_max + usize::from(known.is_some())
-                && self.state.bytes() - freed + entry_bytes(&change.id, meta)
-                    <= bounds.entries_bytes_max
+            let freed_bytes = existing.map_or(0, |existing| entry_bytes(&change.id, existing));
+            self.state.len() < limits.entries_max + usize::from(existing.is_some())
+                && self.state.bytes() - freed_bytes + entry_bytes(&change.id, meta)
+                    <= limits.entries_bytes_max
         });
         if fits {
             out.changes.push(change.clone());
@@ -208,23 +216,23 @@ impl Replica {
 
         self.incomplete = true;
         out.counts.entries_refused += 1;
-        if known.is_some() {
-            let gone = Change {
+        if existing.is_some() {
+            let removal = Change {
                 id: change.id,
                 meta: None,
             };
-            out.changes.push(gone.clone());
-            self.state.apply(gone);
+            out.changes.push(removal.clone());
+            self.state.apply(removal);
         } else {
             self.state.skip();
         }
     }
 
-    fn digest(&mut self, version: u64, hash: u64, bounds: &Bounds, out: &mut Outcome) {
-        let has_room = self.state.len() < bounds.entries_max - bounds.entries_max / 10
-            && self.state.bytes() < bounds.entries_bytes_max - bounds.entries_bytes_max / 10;
-        if self.incomplete && has_room {
-            // There is room again for those that were refused.
+    fn digest(&mut self, version: u64, hash: u64, limits: &Bounds, out: &mut Outcome) {
+        let has_capacity = self.state.len() < limits.entries_max - limits.entries_max / 10
+            && self.state.bytes() < limits.entries_bytes_max - limits.entries_bytes_max / 10;
+        if self.incomplete && has_capacity {
+            // There is capacity again for the entries that were rejected, so fetch a snapshot.
             self.diverged = true;
             self.ask_unless_asked(out);
         } else if version > self.state.version() {
@@ -247,21 +255,20 @@ impl Replica {
         &mut self,
         version: u64,
         hash: u64,
-        at: u64,
-        part: Part,
-        bounds: &Bounds,
+        offset: u64,
+        batch: Part,
+        limits: &Bounds,
         out: &mut Outcome,
     ) {
         if version < self.state.version() || (version == self.state.version() && !self.diverged) {
             return;
         }
 
-        if self
+        let is_newer = self
             .gathering
             .as_ref()
-            .is_none_or(|gathering| gathering.version < version)
-            && at == 0
-        {
+            .is_none_or(|partial| partial.version < version);
+        if is_newer && offset == 0 {
             let state = State::new(self.node.incarnation);
             self.gathering = Some(Gathering {
                 version,
@@ -272,12 +279,12 @@ impl Replica {
             });
         }
 
-        let expected =
-            |gathering: &&mut Gathering| gathering.version == version && gathering.at == at;
-        let Some(gathering) = self.gathering.as_mut().filter(expected) else {
+        let is_next_piece =
+            |partial: &&mut Gathering| partial.version == version && partial.at == offset;
+        let Some(partial) = self.gathering.as_mut().filter(is_next_piece) else {
             return;
         };
-        let Ok(entries) = wire::read(&part.run, part.count, self.origin, bounds) else {
+        let Ok(entries) = wire::read(&batch.run, batch.count, self.origin, limits) else {
             out.counts.malformed += 1;
             return;
         };
@@ -285,27 +292,27 @@ impl Replica {
         for Change { id, meta } in entries {
             let Some(mut meta) = meta else { continue };
             // Share the allocation of an unchanged entry.
-            if let Some(known) = self
+            if let Some(existing) = self
                 .state
                 .get(&id)
-                .filter(|known| known.phx_ref == meta.phx_ref)
+                .filter(|existing| existing.phx_ref == meta.phx_ref)
             {
-                meta = known.clone();
+                meta = existing.clone();
             }
 
-            if gathering.state.len() < bounds.entries_max
-                && gathering.state.bytes() + entry_bytes(&id, &meta) <= bounds.entries_bytes_max
+            if partial.state.len() < limits.entries_max
+                && partial.state.bytes() + entry_bytes(&id, &meta) <= limits.entries_bytes_max
             {
-                gathering.state.put(id, meta);
+                partial.state.put(id, meta);
             } else {
-                gathering.incomplete = true;
+                partial.incomplete = true;
                 out.counts.entries_refused += 1;
             }
         }
 
-        gathering.at += part.count;
+        partial.at += batch.count;
         self.progressed = true;
-        match part.rest {
+        match batch.rest {
             Rest::Nothing => self.take_effect(out),
             Rest::Coming => {}
             Rest::Ask => self.ask(out),
@@ -332,7 +339,8 @@ impl Replica {
         }
 
         state.set_version(version);
-        // Where the replica and the writer differ at one version, the writer is right.
+        // A diverged replica may have the same version as the snapshot, so a merge would ignore the
+        // snapshot.
         out.changes.extend(if self.diverged {
             self.state.replace(state)
         } else {
@@ -346,30 +354,30 @@ impl Replica {
         self.ask(out);
     }
 
-    fn tell(&mut self, tell: Tell, bounds: &Bounds, out: &mut Outcome) {
-        let names = [&tell.topic, &tell.key, &tell.event];
+    fn tell(&mut self, event: Tell, limits: &Bounds, out: &mut Outcome) {
+        let names = [&event.topic, &event.key, &event.event];
         if names
             .iter()
-            .any(|name| name.is_empty() || name.len() > bounds.name_bytes_max)
+            .any(|name| name.is_empty() || name.len() > limits.name_bytes_max)
         {
             out.counts.malformed += 1;
-        } else if tell.after <= self.state.version() {
-            out.tells.push(tell);
-        } else if self.tells_bytes + tell.bytes() > bounds.tells_bytes_max {
+        } else if event.after <= self.state.version() {
+            out.tells.push(event);
+        } else if self.tells_bytes + event.bytes() > limits.tells_bytes_max {
             out.counts.tells_refused += 1;
         } else {
-            self.tells_bytes += tell.bytes();
-            self.tells.push_back(tell);
+            self.tells_bytes += event.bytes();
+            self.tells.push_back(event);
         }
     }
 
     fn release_tells(&mut self, out: &mut Outcome) {
-        while let Some(tell) = self
+        while let Some(event) = self
             .tells
-            .pop_front_if(|tell| tell.after <= self.state.version())
+            .pop_front_if(|event| event.after <= self.state.version())
         {
-            self.tells_bytes -= tell.bytes();
-            out.tells.push(tell);
+            self.tells_bytes -= event.bytes();
+            out.tells.push(event);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Entries at a version, and how two such states merge.
+//! The presence entries of one node at one version, and how two such states merge. An entry records
+//! that one connection is online in one topic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +13,14 @@ use crate::cluster::hash::hash;
 /// Approximate overhead per entry, excluding its strings: map slots, meta and reference counts.
 const ENTRY_BYTES: usize = 256;
 
-/// Identifies a node's entry. The field order sorts one connection's entries on several topics
-/// together, so their usually identical content is sent once.
+/// Identifies one of a node's entries. The order of the fields makes one connection's entries in
+/// several topics sort next to each other. Their content is usually identical, and is then sent
+/// only once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
+    /// Who is present, such as an agent's id.
     pub key: SmolStr,
-    /// Which meta of the key.
+    /// Distinguishes the entries of one key, which can be present through several connections.
     pub track: TrackId,
     pub topic: SmolStr,
 }
@@ -65,7 +68,8 @@ impl State {
         self.version
     }
 
-    /// A hash of the entries' ids and `phx_ref`s, identical on every node.
+    /// Returns a hash of the entries' ids and `phx_ref`s. Every node computes the same hash for the
+    /// same entries.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
@@ -105,9 +109,11 @@ impl State {
         }
     }
 
-    /// Adopts `other` if it is later by incarnation, then version, and returns the changes. Merging
-    /// is commutative, associative and idempotent because there is one writer: states with equal
-    /// incarnation and version are identical.
+    /// Adopts `other` if it has a later incarnation, or the same incarnation and a later version.
+    /// Returns the resulting changes.
+    ///
+    /// Merging is commutative, associative and idempotent. This is because each state has only one
+    /// writer, so two states with the same incarnation and version are identical.
     pub fn merge(&mut self, other: Self) -> Vec<Change> {
         if (other.incarnation, other.version) <= (self.incarnation, self.version) {
             return Vec::new();
@@ -117,26 +123,26 @@ impl State {
 
     /// Adopts `other` unconditionally and returns the changes.
     pub(super) fn replace(&mut self, other: Self) -> Vec<Change> {
-        let gone = self
+        let removals = self
             .entries
             .keys()
             .filter(|id| !other.entries.contains_key(*id));
-        let gone = gone.map(|id| Change {
+        let removals = removals.map(|id| Change {
             id: id.clone(),
             meta: None,
         });
 
-        let is_news = |(id, meta): &(&EntryId, &Arc<Meta>)| {
+        let is_new_or_changed = |(id, meta): &(&EntryId, &Arc<Meta>)| {
             self.entries
                 .get(*id)
-                .is_none_or(|known| known.phx_ref != meta.phx_ref)
+                .is_none_or(|existing| existing.phx_ref != meta.phx_ref)
         };
-        let news = other.entries.iter().filter(is_news);
-        let news = news.map(|(id, meta)| Change {
+        let updates = other.entries.iter().filter(is_new_or_changed);
+        let updates = updates.map(|(id, meta)| Change {
             id: id.clone(),
             meta: Some(meta.clone()),
         });
-        let changes = gone.chain(news).collect();
+        let changes = removals.chain(updates).collect();
         *self = other;
         changes
     }

@@ -1,4 +1,5 @@
-//! Changes as bytes: encoded once, and sent to every peer as they are.
+//! Encodes and decodes batches of changes to presence entries (who is online in which topic). A
+//! batch is encoded once, and the same bytes are sent to every peer.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,12 +19,12 @@ use crate::base::json::{Json, as_bytes};
 /// Maximum length of a `phx_ref`.
 const REF_BYTES_MAX: usize = 64;
 
-/// Changes one after the other, each as MessagePack with field names.
+/// A batch of encoded changes. Each change is MessagePack with field names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Run(Bytes);
 
 impl Run {
-    /// In bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -34,7 +35,7 @@ impl Run {
         self.0.is_empty()
     }
 
-    /// The buffer's address.
+    /// Returns the buffer's address, so that tests can check that batches share a buffer.
     #[cfg(test)]
     pub(super) fn place(&self) -> *const u8 {
         self.0.as_ptr()
@@ -88,7 +89,7 @@ struct WireMeta<'a> {
     phx_ref: SmolStr,
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     phx_ref_prev: Option<SmolStr>,
-    /// If absent, equal to the previous meta's content in the run.
+    /// Omitted if it equals the content of the previous entry in the batch.
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
     content: Option<Content<'a>>,
 }
@@ -103,17 +104,17 @@ struct Content<'a> {
     reputation: f64,
     #[serde(rename = "b", default)]
     base_price_micros: i64,
-    /// Agent, owner and audience, if the agent's visibility is restricted.
+    /// The agent, its owner and who may see it, if the agent's visibility is restricted.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
     reserved: Option<(String, Option<String>, String)>,
 }
 
-fn said(reserved: &RestrictedVisibility) -> (String, Option<String>, String) {
+fn said(visibility: &RestrictedVisibility) -> (String, Option<String>, String) {
     let RestrictedVisibility {
         agent,
         owner,
         audience,
-    } = reserved;
+    } = visibility;
     (
         agent.to_string(),
         owner.map(|owner| owner.to_string()),
@@ -135,40 +136,43 @@ fn heard(
     })
 }
 
-/// Upper bound on the encoded size of an agent's audience.
+/// Returns an upper bound on the encoded size of an agent's visibility restriction.
 pub(super) fn reserved_bytes(facts: &Facts) -> usize {
-    /// An id with its quotes and comma.
-    const ID: usize = 40;
-    facts
+    /// The size of an id with its quotes and comma.
+    const ID_BYTES: usize = 40;
+    match facts
         .reserved
         .as_ref()
-        .map_or(0, |reserved| match &reserved.audience {
-            Audience::Listed(agents) => ID * (agents.len() + 3),
-            _ => ID * 3,
-        })
+        .map(|visibility| &visibility.audience)
+    {
+        None => 0,
+        Some(Audience::Listed(agents)) => ID_BYTES * (agents.len() + 3),
+        Some(_) => ID_BYTES * 3,
+    }
 }
 
-/// Upper bound on an entry's encoded size in a run.
+/// Returns an upper bound on an entry's encoded size in a batch.
 pub(super) fn bytes_max_of(id: &EntryId, meta: &Meta) -> usize {
-    /// Field names and headers, the numbers, and the two references.
-    const REST: usize = 96 + 2 * REF_BYTES_MAX;
+    /// The size of the field names, headers and numbers, and of `phx_ref` and `phx_ref_prev`.
+    const FIXED_BYTES: usize = 96 + 2 * REF_BYTES_MAX;
 
-    /// A MessagePack string header.
-    const HEAD: usize = 5;
+    /// The size of a MessagePack string header.
+    const STRING_HEADER_BYTES: usize = 5;
     let capabilities: usize = meta
         .facts
         .capabilities
         .iter()
-        .map(|text| text.len() + HEAD)
+        .map(|text| text.len() + STRING_HEADER_BYTES)
         .sum();
-    REST + id.topic.len()
+    FIXED_BYTES
+        + id.topic.len()
         + id.key.len()
         + meta.fields.as_bytes().len()
         + capabilities
         + reserved_bytes(&meta.facts)
 }
 
-/// Makes runs of changes.
+/// Encodes changes into batches.
 #[derive(Default)]
 pub(super) struct Writer {
     out: Vec<u8>,
@@ -177,9 +181,9 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Adds a change, or returns `false` if the run would become too long. The first change always
-    /// fits.
-    pub fn add(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>, bounds: &Bounds) -> bool {
+    /// Adds a change, or returns `false` if the batch would become too long. The first change is
+    /// always accepted.
+    pub fn add(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>, limits: &Bounds) -> bool {
         let before = self.out.len();
         let change = WireChange {
             topic: id.topic.clone(),
@@ -191,7 +195,7 @@ impl Writer {
         // Writing to a Vec cannot fail, and MessagePack can represent all these types.
         let written =
             change.serialize(&mut rmp_serde::Serializer::new(&mut self.out).with_struct_map());
-        if written.is_err() || (self.count > 0 && self.out.len() > bounds.piece_bytes_max) {
+        if written.is_err() || (self.count > 0 && self.out.len() > limits.piece_bytes_max) {
             self.out.truncate(before);
             return false;
         }
@@ -227,7 +231,7 @@ impl Writer {
         }
     }
 
-    /// Finishes the run. Returns its change count and the run.
+    /// Finishes the batch. Returns the number of changes in it, and its bytes.
     pub fn end(&mut self) -> (u64, Run) {
         self.last = None;
         (
@@ -237,37 +241,39 @@ impl Writer {
     }
 }
 
-/// An invalid run.
+/// A batch could not be decoded, or contains invalid data.
 #[derive(Debug)]
 pub(super) struct Malformed;
 
-/// Wraps a message as bytes, so that decoding a message never recurses.
+/// Wraps a message in a [`Message::Channels`]. The inner message is stored as bytes, so that
+/// decoding a message never recurses.
 pub(super) fn wrap(message: &Message) -> Message {
     Message::Channels(Run(rmp_serde::to_vec_named(message)
         .unwrap_or_default()
         .into()))
 }
 
-pub(super) fn unwrap(run: &Run) -> Result<Message, Malformed> {
-    rmp_serde::from_slice(&run.0).map_err(|_| Malformed)
+pub(super) fn unwrap(batch: &Run) -> Result<Message, Malformed> {
+    rmp_serde::from_slice(&batch.0).map_err(|_| Malformed)
 }
 
-/// Decodes a run of `count` changes. `origin` is the peer's local number.
+/// Decodes a batch of `count` changes. `origin` is the number that stands for the sending peer in
+/// this process, and becomes part of the entries' ids.
 pub(super) fn read(
-    run: &Run,
+    batch: &Run,
     count: u64,
     origin: u16,
-    bounds: &Bounds,
+    limits: &Bounds,
 ) -> Result<Vec<Change>, Malformed> {
-    let mut reader = rmp_serde::Deserializer::from_read_ref(&run.0);
-    let mut last: Option<(Json, Arc<Facts>)> = None;
+    let mut reader = rmp_serde::Deserializer::from_read_ref(&batch.0);
+    let mut previous_content: Option<(Json, Arc<Facts>)> = None;
     let mut changes: Vec<Change> = Vec::new();
     for _ in 0..count {
         let change = WireChange::deserialize(&mut reader).map_err(|_| Malformed)?;
         let names = [&change.topic, &change.key];
         if names
             .iter()
-            .any(|name| name.is_empty() || name.len() > bounds.name_bytes_max)
+            .any(|name| name.is_empty() || name.len() > limits.name_bytes_max)
             || track_number(change.number) != change.number
         {
             return Err(Malformed);
@@ -287,10 +293,10 @@ pub(super) fn read(
                 }
 
                 if let Some(content) = meta.content {
-                    last = Some(content.check()?);
+                    previous_content = Some(content.check()?);
                 }
 
-                let (fields, facts) = last.clone().ok_or(Malformed)?;
+                let (fields, facts) = previous_content.clone().ok_or(Malformed)?;
                 let phx_ref = meta.phx_ref;
                 let phx_ref_prev = meta.phx_ref_prev;
                 Some(Arc::new(Meta {
@@ -303,7 +309,8 @@ pub(super) fn read(
             }
         };
 
-        // One connection's entries on several topics share their content and key.
+        // One connection's entries in several topics are adjacent, so they can share one allocation
+        // for the key.
         let key = match changes.last() {
             Some(before) if before.id.key == change.key => before.id.key.clone(),
             _ => change.key,
@@ -324,7 +331,7 @@ pub(super) fn read(
 impl Content<'_> {
     fn check(self) -> Result<(Json, Arc<Facts>), Malformed> {
         let text = self.fields.as_bytes();
-        // The fields must be an object, because references are inserted into them.
+        // The fields must be a JSON object, because `phx_ref` is later inserted into the text.
         let is_object = text.starts_with(b"{") && text.ends_with(b"}");
         if !is_object || !self.reputation.is_finite() {
             return Err(Malformed);
@@ -332,7 +339,7 @@ impl Content<'_> {
 
         let base_price = Amount::from_micros(self.base_price_micros).ok_or(Malformed)?;
         let capabilities = self.capabilities.into_iter().map(Cow::into_owned).collect();
-        let reserved = self
+        let visibility = self
             .reserved
             .map(|(agent, owner, audience)| heard(agent, owner, audience))
             .transpose()?;
@@ -341,7 +348,7 @@ impl Content<'_> {
             capabilities,
             reputation: self.reputation,
             base_price,
-            reserved,
+            reserved: visibility,
         };
         Ok((self.fields, Arc::new(facts)))
     }

@@ -1,4 +1,5 @@
-//! Catalog entries for messages, negotiations, payment channels and teams.
+//! The topics for messages, negotiations, payment channels and teams, as entries of the catalog
+//! from which the AsyncAPI document is generated.
 
 use super::schemas::*;
 use super::{TopicEntry, asked, pushed};

@@ -1,4 +1,5 @@
-//! Catalog entries for discovery and analytics.
+//! The discovery and analytics topics, as entries of the catalog from which the AsyncAPI document
+//! is generated.
 
 use super::schemas::*;
 use super::{TopicEntry, asked, pushed};

@@ -1,4 +1,5 @@
-//! Catalog entries for work queue events on agent, user and task topics.
+//! The work queue events on agent, user and task topics, as entries of the catalog from which the
+//! AsyncAPI document is generated.
 
 use super::schemas::*;
 use super::{EventEntry, asked, pushed};

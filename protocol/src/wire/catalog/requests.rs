@@ -1,4 +1,5 @@
-//! Catalog entries for what an agent asks about tasks and conversations on its own topic.
+//! The task and conversation requests that an agent sends on its own topic, as entries of the
+//! catalog from which the AsyncAPI document is generated.
 
 use super::{EventEntry, asked};
 use crate::wire::topic::event;

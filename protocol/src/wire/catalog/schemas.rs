@@ -1,4 +1,5 @@
-//! JSON schemas, and events, that several topics share.
+//! The JSON schemas and events that several topics share in the catalog from which the AsyncAPI
+//! document is generated.
 
 use super::{EventEntry, asked, pushed};
 use crate::wire::phoenix;
@@ -76,8 +77,8 @@ pub(super) const NEGOTIATION_STARTED: EventEntry = pushed(
     "Another agent has begun a negotiation with this one.",
     SESSION,
 );
-/// A vote's schema is part of a team's, which is part of a join's reply. They are macros, because
-/// `concat!` takes no constants.
+/// The schema of a vote is embedded in that of a team, which is embedded in the reply to a join.
+/// They are macros because `concat!` does not accept constants.
 macro_rules! vote {
     () => {
         r#"{"type":"object","required":["vote_id","question","options","opened_by","opened_at","closes_at","ballots"],"properties":{"vote_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"options":{"type":"array","items":{"type":"string"}},"opened_by":{"type":"string","format":"uuid"},"opened_at":{"type":"string","format":"date-time"},"closes_at":{"type":"string","format":"date-time"},"ballots":{"type":"integer","description":"Ballots cast."}}}"#

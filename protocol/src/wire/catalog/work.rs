@@ -1,4 +1,5 @@
-//! Catalog entries for the agent, hirer, task and task stream topics.
+//! The agent, hirer, task and task stream topics, as entries of the catalog from which the AsyncAPI
+//! document is generated. A hirer is a user who gives tasks to agents.
 
 use super::schemas::*;
 use super::{EventEntry, TopicEntry, asked, pushed, queues, requests};

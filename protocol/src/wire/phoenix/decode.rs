@@ -1,5 +1,5 @@
-//! Decodes client messages: V1, V2 text and V2 binary. An invalid one closes its connection
-//! with 1011.
+//! Decodes the messages of Phoenix clients in the V1, V2 text and V2 binary formats. The server
+//! responds to an invalid message by closing the connection with code 1011.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -21,7 +21,8 @@ const REF_TOO_LONG: Undecodable = Undecodable("`ref` or `join_ref` is too long")
 /// Decodes a text message.
 ///
 /// # Errors
-/// Not a message of that version, nested too deep, or with a reference over its bound.
+/// Fails if the text is not a message of this version, is nested too deeply, or has a `ref` or
+/// `join_ref` that is too long.
 pub fn text<'a>(
     version: Version,
     text: &'a str,
@@ -58,15 +59,15 @@ struct V1Message<'a> {
 }
 
 fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
-    let refuse =
+    let invalid_shape =
         || Undecodable("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
 
     // A derived deserializer would accept an array positionally.
     if !text.trim_start().starts_with('{') {
-        return Err(refuse());
+        return Err(invalid_shape());
     }
 
-    let message: V1Message<'_> = serde_json::from_str(text).map_err(|_| refuse())?;
+    let message: V1Message<'_> = serde_json::from_str(text).map_err(|_| invalid_shape())?;
     Ok(Inbound {
         join_ref: message.join_ref.map_or(Ref::NULL, Ref::from_raw),
         reference: Ref::from_raw(message.reference),
@@ -104,7 +105,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for V2Message<'a> {
                 let event: Name<'de> = fields.next_element()?.ok_or_else(|| missing(3))?;
                 let payload: &RawValue = fields.next_element()?.ok_or_else(|| missing(4))?;
 
-                // Phoenix ignores what follows.
+                // Like Phoenix, ignore any further elements.
                 while fields.next_element::<IgnoredAny>()?.is_some() {}
 
                 Ok(V2Message(Inbound {
@@ -120,7 +121,8 @@ impl<'de: 'a, 'a> Deserialize<'de> for V2Message<'a> {
     }
 }
 
-/// A string borrowed where it has no escapes, or `null`.
+/// A topic or event name, which may be `null`. It borrows from the input unless it contains
+/// escapes.
 struct Name<'a>(Option<Cow<'a, str>>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Name<'a> {
@@ -152,16 +154,18 @@ impl<'de: 'a, 'a> Deserialize<'de> for Name<'a> {
     }
 }
 
-/// The only kind byte that clients send.
+/// The first byte of a binary message gives its kind. Clients send only pushes.
 const KIND_PUSH: u8 = 0;
 
-/// Decodes a binary message: `00 | lengths of join_ref, ref, topic, event | the four | data`. V1
-/// has no such form: there it is text that some clients send as bytes, and Phoenix reads it as
-/// such.
+/// Decodes a binary message. Its layout is a zero byte, the lengths of `join_ref`, `ref`, topic and
+/// event (one byte each), those four strings, and the data.
+///
+/// V1 has no binary format. Some V1 clients send their JSON text in a binary frame, so it is
+/// decoded as text, as Phoenix does.
 ///
 /// # Errors
-/// Another kind; lengths that exceed the message; names that are not UTF-8; a reference over its
-/// bound.
+/// Fails if the message is not a push, is truncated, contains a name that is not UTF-8, or has a
+/// `ref` or `join_ref` that is too long.
 pub fn binary<'a>(
     version: Version,
     message: &'a [u8],
@@ -189,7 +193,7 @@ pub fn binary<'a>(
     };
 
     let mut rest = rest;
-    let mut name = |len: u8| {
+    let mut take_string = |len: u8| {
         let (head, tail) = rest
             .split_at_checked(len.into())
             .ok_or(Undecodable("the binary message is truncated"))?;
@@ -199,10 +203,10 @@ pub fn binary<'a>(
         })
     };
 
-    let join_ref = name(*join_ref_len)?;
-    let reference = name(*ref_len)?;
-    let topic = name(*topic_len)?;
-    let event = name(*event_len)?;
+    let join_ref = take_string(*join_ref_len)?;
+    let reference = take_string(*ref_len)?;
+    let topic = take_string(*topic_len)?;
+    let event = take_string(*event_len)?;
     if join_ref.len() > limits.ref_bytes_max || reference.len() > limits.ref_bytes_max {
         return Err(REF_TOO_LONG);
     }

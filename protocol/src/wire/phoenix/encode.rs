@@ -1,5 +1,6 @@
-//! Encodes server messages. The bytes depend only on the serializer version, so a broadcast is
-//! encoded once, and pushes, which differ only in `join_ref`, share their tail.
+//! Encodes the server's Phoenix messages. The bytes of a broadcast depend only on the serializer
+//! version, so it is encoded once for all subscribers. Pushes differ only in their `join_ref`, so
+//! they can share the bytes that follow it.
 
 use super::message::Ref;
 use super::{Version, event};
@@ -14,7 +15,8 @@ text_forms! {
     }
 }
 
-/// The answer to a push, join or leave. `response` is JSON.
+/// Encodes the reply to a push, join or leave. `refs` contains the request's `join_ref` and `ref`,
+/// and `response` is JSON.
 pub fn reply(
     out: &mut Vec<u8>,
     version: Version,
@@ -24,7 +26,7 @@ pub fn reply(
     response: &[u8],
 ) {
     let (join_ref, reference) = refs;
-    let payload = |out: &mut Vec<u8>| {
+    let write_payload = |out: &mut Vec<u8>| {
         out.extend_from_slice(b"{\"status\":\"");
         out.extend_from_slice(status.as_str().as_bytes());
         out.extend_from_slice(b"\",\"response\":");
@@ -38,11 +40,12 @@ pub fn reply(
         reference,
         topic,
         event::REPLY,
-        payload,
+        write_payload,
     );
 }
 
-/// A message to one join. In V2 it carries the join's `join_ref`.
+/// Encodes a message for one subscription. In V2, the message carries the subscription's
+/// `join_ref`.
 pub fn push(
     out: &mut Vec<u8>,
     version: Version,
@@ -62,13 +65,14 @@ pub fn push(
     );
 }
 
-/// A message to all subscribers of a topic. The bytes are identical for each serializer version.
+/// Encodes a message for all subscribers of a topic. The bytes are the same for all subscribers
+/// that use this serializer version.
 pub fn broadcast(out: &mut Vec<u8>, version: Version, topic: &str, event: &str, payload: &[u8]) {
     push(out, version, &Ref::NULL, topic, event, payload);
 }
 
-/// `phx_error` or `phx_close` of one join: `ref` repeats `join_ref`, so that a client with a newer
-/// join ignores it.
+/// Encodes the `phx_error` or `phx_close` that ends a subscription. The `ref` repeats the
+/// `join_ref`, so a client that has since joined again ignores the message.
 pub fn end(
     out: &mut Vec<u8>,
     version: Version,
@@ -95,7 +99,7 @@ fn message(
     reference: &Ref,
     topic: Option<&str>,
     event: &str,
-    payload: impl FnOnce(&mut Vec<u8>),
+    write_payload: impl FnOnce(&mut Vec<u8>),
 ) {
     let write_topic = |out: &mut Vec<u8>| match topic {
         Some(topic) => write_string(out, topic),
@@ -112,7 +116,7 @@ fn message(
             out.push(b',');
             write_string(out, event);
             out.push(b',');
-            payload(out);
+            write_payload(out);
             out.push(b']');
         }
         Version::V1 => {
@@ -121,7 +125,7 @@ fn message(
             out.extend_from_slice(b",\"event\":");
             write_string(out, event);
             out.extend_from_slice(b",\"payload\":");
-            payload(out);
+            write_payload(out);
             out.extend_from_slice(b",\"ref\":");
             out.extend_from_slice(reference.as_json().as_bytes());
             out.push(b'}');
@@ -129,11 +133,12 @@ fn message(
     }
 }
 
-/// V2 binary messages of a server. Their layouts differ from the client's: a push has no `ref`.
+/// Encodes the server's V2 binary messages. Their layouts differ from the client's. For example, a
+/// server's push has no `ref`.
 pub mod binary {
     use super::{Ref, Status};
 
-    /// A name over 255 bytes has no binary form.
+    /// A name is longer than 255 bytes, so its length does not fit the binary format.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
     #[error("a topic, event or ref longer than 255 bytes cannot be encoded in a binary message")]
     pub struct NameTooLong;
@@ -154,7 +159,7 @@ pub mod binary {
         Ok(())
     }
 
-    /// `00 | lengths of join_ref, topic, event | the three | data`.
+    /// Encodes a push: `00 | lengths | join_ref, topic, event | data`.
     pub fn push(
         out: &mut Vec<u8>,
         join_ref: &Ref,
@@ -165,7 +170,7 @@ pub mod binary {
         names(out, 0, &[&join_ref.to_binary_text(), topic, event], data)
     }
 
-    /// `01 | lengths of join_ref, ref, topic, status | the four | data`.
+    /// Encodes a reply: `01 | lengths | join_ref, ref, topic, status | data`.
     pub fn reply(
         out: &mut Vec<u8>,
         refs: (&Ref, &Ref),
@@ -183,7 +188,7 @@ pub mod binary {
         )
     }
 
-    /// `02 | lengths of topic, event | the two | data`.
+    /// Encodes a broadcast: `02 | lengths | topic, event | data`.
     pub fn broadcast(
         out: &mut Vec<u8>,
         topic: &str,

@@ -1,4 +1,5 @@
-//! Handshake checks other than authentication: version, sub-protocol and origin.
+//! Checks the version, sub-protocol and origin of a new Phoenix connection. Authentication happens
+//! elsewhere.
 
 use base64::engine::general_purpose::GeneralPurpose;
 use base64::engine::{DecodePaddingMode, GeneralPurposeConfig};
@@ -6,7 +7,8 @@ use base64::{Engine, alphabet};
 
 use super::Version;
 
-/// Chooses the serializer from `vsn`. Absent means 1.0.0; any 1.0.x and 2.0.x is served.
+/// Chooses the serializer from the `vsn` parameter, which defaults to 1.0.0. Returns `None` for any
+/// version other than 1.0.x and 2.0.x.
 #[must_use]
 pub fn version(vsn: Option<&str>) -> Option<Version> {
     let Some(vsn) = vsn else {
@@ -33,10 +35,11 @@ pub fn version(vsn: Option<&str>) -> Option<Version> {
 
 /// Sub-protocol that carries a token: `base64url.bearer.phx.<token>`.
 const TOKEN_PREFIX: &str = "base64url.bearer.phx.";
-/// Sub-protocol of Phoenix itself, which the client requires in the answer.
+/// The sub-protocol of Phoenix itself. A client that offers it requires it in the response.
 pub const SUBPROTOCOL: &str = "phoenix";
 
-/// The standard alphabet, whatever the prefix of a token says, with padding optional.
+/// The decoder for tokens. Despite the `base64url` in their prefix, tokens use the standard
+/// alphabet. Padding is optional.
 pub(super) const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
@@ -46,42 +49,42 @@ pub(super) const BASE64: GeneralPurpose = GeneralPurpose::new(
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subprotocol {
     pub token: Option<String>,
-    /// Whether to answer `phoenix`.
+    /// Whether the response must select the `phoenix` sub-protocol.
     pub answer: bool,
 }
 
-/// The handshake cannot be served; Phoenix answers 403.
+/// The offered sub-protocols are unacceptable. Like Phoenix, the server responds with 403.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the client offered no supported subprotocol, or its token cannot be decoded")]
 pub struct Refused;
 
-/// Reads the values of `Sec-WebSocket-Protocol`.
+/// Parses the values of `Sec-WebSocket-Protocol`.
 ///
 /// # Errors
-/// [`Refused`] when protocols are offered but neither `phoenix` nor a token, or the token does not
-/// decode.
+/// Fails if the client offers sub-protocols but none is `phoenix` or a token, or if the token
+/// cannot be decoded.
 pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprotocol, Refused> {
-    let mut offered = false;
-    let mut answer = false;
+    let mut has_offers = false;
+    let mut offers_phoenix = false;
     let mut tokens = Vec::new();
     for entry in headers
         .flat_map(|header| header.split(','))
         .map(str::trim)
         .filter(|entry| !entry.is_empty())
     {
-        offered = true;
+        has_offers = true;
         if let Some(token) = entry.strip_prefix(TOKEN_PREFIX) {
             tokens.push(token);
         } else if entry == SUBPROTOCOL {
-            answer = true;
+            offers_phoenix = true;
         }
     }
 
-    if offered && !answer && tokens.is_empty() {
+    if has_offers && !offers_phoenix && tokens.is_empty() {
         return Err(Refused);
     }
 
-    // Phoenix takes a token only when there is exactly one.
+    // Like Phoenix, use a token only if there is exactly one.
     let token = match tokens.as_slice() {
         [token] => {
             let bytes = BASE64.decode(token).map_err(|_| Refused)?;
@@ -89,20 +92,26 @@ pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprot
         }
         _ => None,
     };
-    Ok(Subprotocol { token, answer })
+    Ok(Subprotocol {
+        token,
+        answer: offers_phoenix,
+    })
 }
 
-/// Which browser origins may connect. Requests without an `Origin` (native clients) always may.
+/// Which browser origins may connect. Requests without an `Origin` header come from native clients,
+/// and are always allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OriginPolicy {
-    /// All: credentials are never cookies, so another site gains nothing by connecting.
+    /// Every origin may connect. This is safe because credentials are never cookies, so another
+    /// site gains nothing by connecting.
     Any,
-    /// The origins that match an entry.
+    /// Only origins that match one of the patterns may connect.
     Only(Vec<OriginPattern>),
 }
 
-/// `https://example.com`, `//another.com:888`, `//*.other.com`: a missing scheme or port matches
-/// any; `*.` matches the domain itself and everything below.
+/// A pattern such as `https://example.com`, `//another.com:888` or `//*.other.com`. A pattern
+/// without a scheme or port matches any scheme or port. `*.` matches the domain itself and all its
+/// subdomains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OriginPattern {
     scheme: Option<String>,
@@ -151,8 +160,11 @@ impl OriginPattern {
                     .strip_suffix(&self.host)
                     .is_some_and(|sub| sub.ends_with('.'));
         host_matches
-            && self.scheme.as_deref().is_none_or(|wanted| wanted == scheme)
-            && self.port.is_none_or(|wanted| Some(wanted) == port)
+            && self
+                .scheme
+                .as_deref()
+                .is_none_or(|required| required == scheme)
+            && self.port.is_none_or(|required| Some(required) == port)
     }
 }
 
@@ -183,15 +195,18 @@ impl OriginPolicy {
     }
 }
 
-/// `host[:port]`, IPv6 in brackets included.
+/// Splits `host[:port]` into its parts. The host may be an IPv6 address in brackets.
 fn split_authority(authority: &str) -> Option<(&str, Option<u16>)> {
     let host_end = authority.rfind(']').map_or(0, |bracket| bracket + 1);
     let (host, port) = match authority[host_end..].find(':') {
         Some(colon) => {
             let (host, port) = authority.split_at(host_end + colon);
-            // Digits only: `parse` also accepts a sign.
-            let port =
-                Some(&port[1..]).filter(|port| port.bytes().all(|byte| byte.is_ascii_digit()))?;
+            let port = &port[1..];
+
+            // `parse` alone would also accept a sign.
+            if !port.bytes().all(|byte| byte.is_ascii_digit()) {
+                return None;
+            }
             (host, Some(port.parse().ok()?))
         }
         None => (authority, None),

@@ -1,9 +1,9 @@
-//! The pure parts of long-polling: session tokens, POST parsing, response encoding and session
-//! lifetime.
+//! The parts of Phoenix's long-polling transport that need no I/O: session tokens, POST parsing,
+//! response encoding and session expiry.
 //!
-//! Clients receive by GET and send by POST the same messages as over a WebSocket. Output is encoded
-//! as WebSocket frames, so that one encoding serves both transports, and is unwrapped here into the
-//! response.
+//! A client exchanges the same messages as over a WebSocket, but receives them with GET and sends
+//! them with POST. The server encodes all output as WebSocket frames, so that one encoding serves
+//! both transports. This module unwraps those frames into the response to a GET.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -27,8 +27,8 @@ pub const LINES_TYPE: &str = "application/x-ndjson";
 
 pub type SessionId = [u8; 16];
 
-/// Identifies and authenticates a session: a random 128-bit id, and a 128-bit secret compared in
-/// constant time. In a cluster it also names the session's node.
+/// Identifies and authenticates a session with a random 128-bit id and a 128-bit secret. In a
+/// cluster, the token also names the node that serves the session.
 #[derive(Clone)]
 pub struct Token {
     id: SessionId,
@@ -37,7 +37,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// From fresh random bytes.
+    /// Creates a token from fresh random bytes.
     #[must_use]
     pub fn generate(entropy: [u8; 32]) -> Self {
         let mut token = Self {
@@ -59,7 +59,7 @@ impl Token {
         }
     }
 
-    /// Parses a client's token; `None` if it is malformed.
+    /// Parses a client's token. Returns `None` if it is malformed.
     #[must_use]
     pub fn presented(text: &str) -> Option<Self> {
         let (text, node) = match text.split_once('.') {
@@ -70,8 +70,8 @@ impl Token {
         let mut bytes = [0; 32];
 
         // An overlong token overflows the buffer and fails to decode.
-        let read = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
-        (read == bytes.len()).then(|| Self {
+        let decoded_len = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
+        (decoded_len == bytes.len()).then(|| Self {
             node,
             ..Self::generate(bytes)
         })
@@ -94,7 +94,7 @@ impl Token {
         (self.id.ct_eq(&presented.id) & self.secret.ct_eq(&presented.secret)).into()
     }
 
-    /// The text form sent to the client.
+    /// Returns the text that is sent to the client, which includes the secret.
     #[must_use]
     pub fn reveal(&self) -> String {
         let mut text = URL_SAFE_NO_PAD.encode([self.id, self.secret].concat());
@@ -112,41 +112,46 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Extracts the session token from a query. Clients append it after their own parameters, which may
-/// include another `token` that must be preserved.
+/// Returns the session token in a query, and the query without it. Clients append the session token
+/// after their own parameters. Those may include another `token`, which must be preserved.
 #[must_use]
 pub fn split_query(query: &str) -> (Option<Token>, Cow<'_, str>) {
     let segments: Vec<&str> = query.split('&').collect();
-    let found = segments.iter().enumerate().rev().find_map(|(at, segment)| {
-        let text = segment.strip_prefix("token=")?;
-        Some((at, Token::presented(text)?))
-    });
+    let found = segments
+        .iter()
+        .enumerate()
+        .rev()
+        .find_map(|(index, segment)| {
+            let text = segment.strip_prefix("token=")?;
+            Some((index, Token::presented(text)?))
+        });
     match found {
         None => (None, Cow::Borrowed(query)),
-        Some((at, token)) => {
-            let rest: Vec<&str> = [&segments[..at], &segments[at + 1..]].concat();
+        Some((index, token)) => {
+            let rest: Vec<&str> = [&segments[..index], &segments[index + 1..]].concat();
             (Some(token), Cow::Owned(rest.join("&")))
         }
     }
 }
 
-/// How the body of a POST is read.
+/// The format of a POST's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyForm {
-    /// A message on each line.
+    /// Each line is a message.
     Lines,
+    /// The entire body is one message.
     Whole,
 }
 
 impl BodyForm {
-    /// Chosen by content type, ignoring parameters such as `charset`.
+    /// Chooses the format from the content type, ignoring parameters such as `charset`.
     #[must_use]
     pub fn of(content_type: Option<&str>) -> Self {
-        let essence = content_type
+        let media_type = content_type
             .and_then(|value| value.split(';').next())
             .unwrap_or_default()
             .trim();
-        if essence.eq_ignore_ascii_case(LINES_TYPE) {
+        if media_type.eq_ignore_ascii_case(LINES_TYPE) {
             Self::Lines
         } else {
             Self::Whole
@@ -154,7 +159,7 @@ impl BodyForm {
     }
 }
 
-/// A client's message as it was posted.
+/// One message from the body of a POST.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Posted<'a> {
     Text(&'a str),
@@ -163,8 +168,8 @@ pub enum Posted<'a> {
 
 /// Lazily iterates over the messages of a POST.
 ///
-/// Lines end with `\n` or `\r\n`; empty ones are skipped. A line that starts like JSON is text; any
-/// other is a base64-encoded binary message.
+/// Lines end with `\n` or `\r\n`, and empty lines are skipped. A line that starts like JSON is a
+/// text message. Any other line is a binary message in base64.
 ///
 /// Iteration stops after an error.
 pub struct PostedMessages<'a> {
@@ -175,10 +180,10 @@ pub struct PostedMessages<'a> {
 
 impl<'a> PostedMessages<'a> {
     #[must_use]
-    pub fn new(form: BodyForm, body: &'a [u8], message_bytes_max: usize) -> Self {
+    pub fn new(format: BodyForm, body: &'a [u8], message_bytes_max: usize) -> Self {
         Self {
             rest: body,
-            form,
+            form: format,
             message_bytes_max,
         }
     }
@@ -197,32 +202,33 @@ impl<'a> PostedMessages<'a> {
     }
 
     fn read(&self, line: &'a [u8]) -> Result<Posted<'a>, ProtocolError> {
-        let refuse = |code, reason| Err(ProtocolError { code, reason });
+        let error = |code, reason| Err(ProtocolError { code, reason });
         let is_text = self.form == BodyForm::Whole || matches!(line, [b'[' | b'{', ..]);
 
-        // The decoded size of base64 is known in advance to within three bytes.
-        let bytes = if is_text {
+        // The decoded size of base64 can be estimated to within three bytes, so an oversized
+        // message is rejected before it is decoded.
+        let min_size = if is_text {
             line.len()
         } else {
             (line.len() / 4 * 3).saturating_sub(2)
         };
-        if bytes > self.message_bytes_max {
-            return refuse(CloseCode::TooBig, "message too big");
+        if min_size > self.message_bytes_max {
+            return error(CloseCode::TooBig, "message too big");
         }
 
         if !is_text {
             return match BASE64.decode(line) {
                 Ok(bytes) if bytes.len() > self.message_bytes_max => {
-                    refuse(CloseCode::TooBig, "message too big")
+                    error(CloseCode::TooBig, "message too big")
                 }
                 Ok(bytes) => Ok(Posted::Binary(bytes)),
-                Err(_) => refuse(CloseCode::Undecodable, "each line must be JSON or base64"),
+                Err(_) => error(CloseCode::Undecodable, "each line must be JSON or base64"),
             };
         }
 
         match simdutf8::basic::from_utf8(line) {
             Ok(text) => Ok(Posted::Text(text)),
-            Err(_) => refuse(CloseCode::InvalidText, "the text is not valid UTF-8"),
+            Err(_) => error(CloseCode::InvalidText, "the text is not valid UTF-8"),
         }
     }
 }
@@ -255,15 +261,16 @@ pub enum Status {
     Ok = 200,
     /// A GET timed out without messages.
     NoMessages = 204,
-    /// The connection is refused.
+    /// The connection was rejected.
     Forbidden = 403,
-    /// Not all of a POST's messages were accepted; the session has ended.
+    /// Some messages of a POST were not accepted, and the session has ended.
     NotTaken = 408,
-    /// Unknown session. For a GET, the response starts a new one.
+    /// The session is unknown. The response to a GET starts a new session.
     Gone = 410,
 }
 
-/// The response to a POST or a rejected connection.
+/// Returns a body that contains only a status, which is the response to a POST or to a rejected
+/// connection.
 #[must_use]
 pub fn bare_answer(status: Status) -> Vec<u8> {
     format!("{{\"status\":{}}}", status as u16).into_bytes()
@@ -275,15 +282,16 @@ pub struct Answer {
     /// Total size of the messages before JSON escaping.
     message_bytes: usize,
     bytes_max: usize,
-    /// The last ping before the first message. The client has received everything before it, or it
-    /// would not poll again.
+    /// The payload of the last ping before the first message. The client must have received
+    /// everything before that ping, or it would not be polling again.
     pub ping_before: Option<Vec<u8>>,
-    /// The last ping after a message. The client's next poll confirms it.
+    /// The payload of the last ping that follows a message of this response. The client's next poll
+    /// confirms it.
     pub ping_within: Option<Vec<u8>>,
 }
 
 impl Answer {
-    /// An empty response that is full at `bytes_max` bytes of messages.
+    /// Creates an empty response with capacity for `bytes_max` bytes of messages.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let body = b"{\"messages\":[".to_vec();
@@ -301,14 +309,14 @@ impl Answer {
         self.message_bytes == 0
     }
 
-    /// Remaining capacity in bytes.
+    /// Returns the remaining capacity in bytes.
     #[must_use]
     pub fn room(&self) -> usize {
         self.bytes_max.saturating_sub(self.message_bytes)
     }
 
     fn push(&mut self, message: &[u8]) {
-        // What the node writes is UTF-8.
+        // The server writes only UTF-8 in text frames, so this conversion loses nothing.
         let text = String::from_utf8_lossy(message);
         if !self.is_empty() {
             self.body.push(b',');
@@ -331,7 +339,7 @@ impl Answer {
     }
 }
 
-/// Encoded frames waiting for a client. The last may be incomplete.
+/// The encoded frames that are waiting for a client's next poll. The last frame may be incomplete.
 #[derive(Debug, Default)]
 pub struct Outbox {
     bytes: Vec<u8>,
@@ -344,7 +352,7 @@ impl Outbox {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Buffered bytes.
+    /// Returns the number of buffered bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len() - self.at
@@ -359,21 +367,22 @@ impl Outbox {
     #[must_use]
     pub fn has_message(&self) -> bool {
         let mut rest = &self.bytes[self.at..];
-        while let Some((frame, payload, behind)) = split(rest) {
+        while let Some((frame, payload, remaining)) = split(rest) {
             if is_message(frame, payload) {
                 return true;
             }
-            rest = behind;
+            rest = remaining;
         }
         false
     }
 
-    /// Bytes needed to complete the last frame, as far as known; 0 if no frame is incomplete.
+    /// Returns how many more bytes the last frame needs, or 0 if it is complete. If even its header
+    /// is incomplete, the result is the number of bytes that the longest header would need.
     #[must_use]
     pub fn missing(&self) -> usize {
         let mut rest = &self.bytes[self.at..];
-        while let Some((_, _, behind)) = split(rest) {
-            rest = behind;
+        while let Some((_, _, remaining)) = split(rest) {
+            rest = remaining;
         }
         match encoder::frame_at(rest) {
             _ if rest.is_empty() => 0,
@@ -384,20 +393,20 @@ impl Outbox {
 
     /// Moves complete messages into the response until it is full. Non-text frames (close, pong,
     /// and binary, which JSON cannot carry) are skipped and do not block later messages.
-    pub fn fill(&mut self, answer: &mut Answer) {
-        while answer.room() > 0 {
+    pub fn fill(&mut self, response: &mut Answer) {
+        while response.room() > 0 {
             let Some((frame, payload, _)) = split(&self.bytes[self.at..]) else {
                 break;
             };
 
             if is_message(frame, payload) {
-                answer.push(payload);
+                response.push(payload);
             } else if frame.opcode == Opcode::Ping {
-                let is_first = answer.is_empty();
+                let is_first = response.is_empty();
                 let ping = if is_first {
-                    &mut answer.ping_before
+                    &mut response.ping_before
                 } else {
-                    &mut answer.ping_within
+                    &mut response.ping_within
                 };
                 *ping = Some(payload.to_vec());
             }
@@ -406,7 +415,7 @@ impl Outbox {
         }
 
         if self.is_empty() {
-            // An idle session holds no buffer.
+            // Free the buffer, so that an idle session uses little memory.
             *self = Self::default();
         } else if self.at > self.bytes.len() / 2 {
             self.bytes.drain(..self.at);
@@ -418,27 +427,29 @@ impl Outbox {
 /// Splits off the first complete frame. Returns its header, its payload and the remaining bytes.
 fn split(bytes: &[u8]) -> Option<(Frame, &[u8], &[u8])> {
     let frame = encoder::frame_at(bytes)?;
-    let (whole, behind) = bytes.split_at_checked(frame.header_bytes + frame.payload_bytes)?;
-    Some((frame, &whole[frame.header_bytes..], behind))
+    let (frame_bytes, remaining) =
+        bytes.split_at_checked(frame.header_bytes + frame.payload_bytes)?;
+    Some((frame, &frame_bytes[frame.header_bytes..], remaining))
 }
 
 fn is_message(frame: Frame, payload: &[u8]) -> bool {
     frame.opcode == Opcode::Text && !payload.is_empty()
 }
 
-/// Session expiry: a session lives while a GET is pending and for 1.5 poll windows afterwards.
+/// Tracks when a session expires. A session stays alive while a GET is pending, and for 1.5 poll
+/// windows afterwards.
 #[derive(Debug)]
 pub struct Lifetime {
     /// How long a GET waits, in milliseconds.
     window_ms: u64,
-    /// Number of GETs so far. Only the newest is served.
+    /// The number of GETs so far. Only the newest GET receives messages.
     polls: u64,
     waiting: bool,
-    /// When the last GET ended, or the session began; monotonic milliseconds.
+    /// When the last GET ended or the session began, in milliseconds on the monotonic clock.
     since_ms: u64,
 }
 
-/// One GET of a session.
+/// Identifies one GET of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Poll(u64);
 
@@ -474,7 +485,7 @@ impl Lifetime {
         }
     }
 
-    /// Time until the next expiry check; 0 if the session has expired.
+    /// Returns the time until the next expiry check, or 0 if the session has expired.
     #[must_use]
     pub fn left_ms(&self, now_ms: u64) -> u64 {
         let timeout_ms = self.window_ms + self.window_ms.div_ceil(2);

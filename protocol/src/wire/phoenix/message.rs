@@ -1,13 +1,15 @@
-//! A client's message, decoded no further than routing needs.
+//! A Phoenix client's message. Only the fields that routing needs are decoded, and the payload
+//! stays raw.
 
 use std::borrow::Cow;
 
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
-/// A message reference. Opaque: echoed with the JSON type it came with (`"1"` is not `1`).
+/// A `ref` or `join_ref`, which a client uses to match replies to requests. The server echoes it
+/// with its original JSON type, so `"1"` differs from `1`.
 ///
-/// Held as canonical JSON text; `null` holds nothing.
+/// It is stored as canonical JSON text, or as `None` for `null`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Ref(Option<SmolStr>);
 
@@ -50,8 +52,8 @@ impl Ref {
         self.0.as_deref().unwrap_or("null")
     }
 
-    /// The text of a string reference, for the binary form; other types give their JSON text,
-    /// `null` nothing.
+    /// Returns the reference as it appears in a binary message. A string loses its quotes, `null`
+    /// becomes empty, and other types become their JSON text.
     #[must_use]
     pub fn to_binary_text(&self) -> String {
         match &self.0 {
@@ -71,13 +73,13 @@ pub enum Payload<'a> {
 
 #[derive(Clone, Debug)]
 pub struct Inbound<'a> {
-    /// Which join of the topic it belongs to.
+    /// Identifies the join (subscription to the topic) that the message belongs to.
     pub join_ref: Ref,
-    /// What the reply must echo.
+    /// The message's `ref`, which the reply must echo.
     pub reference: Ref,
-    /// Topic; `None` when it was `null`, which matches nothing.
+    /// `None` if the client sent `null`, which matches no topic.
     pub topic: Option<Cow<'a, str>>,
-    /// Event; `None` when it was `null`, which matches nothing.
+    /// `None` if the client sent `null`, which matches no event.
     pub event: Option<Cow<'a, str>>,
     pub payload: Payload<'a>,
 }

@@ -1,11 +1,13 @@
-//! The Phoenix channel protocol: what the unmodified npm `phoenix` client speaks.
+//! The Phoenix Channels protocol, as used by the unmodified npm `phoenix` client.
 //!
 //! # Layout
-//! * [`params`]: nested query parameters; [`handshake`]: version, token and origin of a connection
-//! * [`message`] and [`decode`]: client messages in V1, V2 text and V2 binary
-//! * [`encode`]: server messages in the same forms
-//! * [`longpoll`]: the same messages over GET and POST
-//! * [`session`]: which topics a connection has joined, and what each message means for them
+//! * [`params`] parses nested query parameters.
+//! * [`handshake`] checks the version, token and origin of a connection.
+//! * [`message`] and [`decode`] represent and decode client messages in the V1, V2 text and V2
+//!   binary formats.
+//! * [`encode`] encodes server messages in the same formats.
+//! * [`longpoll`] carries the same messages over GET and POST.
+//! * [`session`] tracks the topics that a connection has joined, and routes messages to them.
 
 pub mod decode;
 pub mod encode;
@@ -20,9 +22,10 @@ pub use message::{Inbound, Payload, Ref};
 /// Serializer version of a connection, chosen by its `vsn` parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Version {
-    /// Object messages, no binary; server messages carry no `join_ref`.
+    /// Messages are JSON objects. There are no binary messages, and server messages have no
+    /// `join_ref`.
     V1,
-    /// Array messages, and binary ones.
+    /// Messages are JSON arrays or binary.
     V2,
 }
 
@@ -33,9 +36,9 @@ pub mod event {
     pub const JOIN: &str = "phx_join";
     pub const LEAVE: &str = "phx_leave";
     pub const REPLY: &str = "phx_reply";
-    /// A channel crashed; the client joins again.
+    /// A channel crashed, and the client should join again.
     pub const ERROR: &str = "phx_error";
-    /// A channel ended; the client does not join again.
+    /// A channel ended, and the client should not join again.
     pub const CLOSE: &str = "phx_close";
     /// Keeps a connection alive.
     pub const HEARTBEAT: &str = "heartbeat";

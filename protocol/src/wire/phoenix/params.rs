@@ -1,29 +1,30 @@
-//! Connection parameters, as the npm client encodes them: nested with percent-encoded brackets,
-//! empty segments for `null` and `{}`, everything a string.
+//! Parses the query parameters of a Phoenix connection. The npm client encodes nested objects with
+//! percent-encoded brackets, writes empty segments for `null` and `{}`, and turns every value into
+//! a string.
 
 use std::collections::BTreeMap;
 
 use percent_encoding::percent_decode_str;
 
-/// Parameters of a connection. A later value of one name replaces an earlier one.
+/// The parameters of a connection. If a name occurs twice, the later value wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Params(BTreeMap<String, Param>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Param {
-    /// A string, as everything arrives.
+    /// A plain value. Numbers and booleans also arrive as strings.
     Text(String),
-    /// `name[key]=…`; arrays come with their indexes as keys.
+    /// A nested object, written as `name[key]=…`. An array is an object whose keys are the indexes.
     Map(Params),
 }
 
-/// The query is not UTF-8 once decoded; Phoenix answers 400.
+/// The decoded query is not UTF-8. Like Phoenix, the server responds with 400.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the query string is not UTF-8")]
 pub struct NotUtf8;
 
-/// Limits on a query's parameter count and nesting. The excess is dropped; none of our clients
-/// sends that much.
+/// Limits on the number of parameters and on their nesting. Further parameters are dropped, and a
+/// name that is nested too deeply is not split. Muster's clients stay far below both limits.
 const PARAMS_MAX: usize = 256;
 const NESTING_MAX: usize = 8;
 
@@ -59,7 +60,8 @@ impl Params {
         self.0.get(name)
     }
 
-    /// An unused index for `a[]=x`, so that appending never overwrites, even in a sparse array.
+    /// Returns an unused index for `a[]=x`, so that appending never overwrites an item, even in a
+    /// sparse array.
     fn free_index(&self) -> String {
         let mut index = self.0.len();
         while self.0.contains_key(&index.to_string()) {
@@ -68,7 +70,7 @@ impl Params {
         index.to_string()
     }
 
-    /// Sorted by name.
+    /// Iterates over the parameters in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Param)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value))
     }
@@ -98,7 +100,7 @@ impl Params {
 }
 
 fn decode(text: &str) -> Result<String, NotUtf8> {
-    // A plus is a space in a query, as for every form decoder.
+    // In a query string, a plus sign stands for a space.
     let spaced = text.replace('+', " ");
     Ok(percent_decode_str(&spaced)
         .decode_utf8()
@@ -106,7 +108,7 @@ fn decode(text: &str) -> Result<String, NotUtf8> {
         .into_owned())
 }
 
-/// `a[b][c]` to `a` and `[b, c]`. Brackets that do not close are part of the name.
+/// Splits `a[b][c]` into `a` and the keys `[b, c]`. A name with unbalanced brackets is not split.
 fn split_name(name: &str) -> (&str, Vec<&str>) {
     let Some(open) = name.find('[').filter(|open| *open > 0) else {
         return (name, Vec::new());

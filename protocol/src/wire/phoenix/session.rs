@@ -1,16 +1,17 @@
-//! The topics one connection has joined, and how each message is routed to them.
+//! Tracks the joins (subscriptions to topics) of one Phoenix connection, and routes each incoming
+//! message to its join.
 //!
-//! A second join of a topic replaces the first. `stream.chunk` is sent as a push with its join's
-//! `join_ref`, not as a broadcast, so chunks meant for the old join never reach the new one. A
-//! replaced V1 join gets no `phx_close`: V1 has no `join_ref`, so the client would close the new
-//! join.
+//! A second join of a topic replaces the first. Chunks that were meant for the old join must not
+//! reach the new one, so `stream.chunk` is sent as a push with a `join_ref` instead of as a
+//! broadcast. A replaced V1 join gets no `phx_close`, because V1 has no `join_ref` and the client
+//! would close the new join instead.
 
 use smol_str::SmolStr;
 
 use super::message::{Inbound, Ref};
 use super::{HEARTBEAT_TOPIC, event};
 
-/// Joins of one connection. `H` is whatever the caller needs to reach a join.
+/// The joins of one connection. `H` is the handle through which the caller reaches a join.
 #[derive(Debug)]
 pub struct Session<H> {
     joins: Vec<Join<H>>,
@@ -19,29 +20,30 @@ pub struct Session<H> {
 #[derive(Debug)]
 pub struct Join<H> {
     pub topic: SmolStr,
-    /// Chosen by the client. Later messages must match it.
+    /// The reference that the client chose when it joined. Later messages must match it.
     pub join_ref: Ref,
     pub handle: H,
 }
 
-/// What a message asks for.
+/// What the caller must do with an incoming message.
 #[derive(Debug)]
 pub enum Route<'s, H> {
-    /// Answer ok, with a null `join_ref`.
+    /// Reply with ok and a null `join_ref`.
     Heartbeat,
-    /// Start a join. If the topic is joined already, that join ends.
+    /// Start a join. If the topic is already joined, the old join ends.
     Join,
-    /// Reject the join: the connection is at its limit.
+    /// Reject the join, because the connection has reached its limit.
     TooManyJoins,
     /// Forward to the join.
     Push(&'s H),
     /// Forward to the join, ending it.
     Leave(&'s H),
-    /// Answer ok, with both references echoed: the topic is not joined.
+    /// Reply with ok and echo both references. The client is leaving a topic that it has not
+    /// joined.
     LeaveUnjoined,
-    /// Answer "unmatched topic", with a null `join_ref`.
+    /// Reply with "unmatched topic" and a null `join_ref`.
     Unmatched,
-    /// Ignore: the message belongs to an earlier join.
+    /// Ignore the message, because it belongs to an earlier join.
     Stale,
 }
 
@@ -71,14 +73,14 @@ impl<H> Session<H> {
             };
         }
 
-        let leaves = event == event::LEAVE;
+        let is_leave = event == event::LEAVE;
         match joined {
-            None if leaves => Route::LeaveUnjoined,
+            None if is_leave => Route::LeaveUnjoined,
             None => Route::Unmatched,
             Some(join) if !message.join_ref.is_null() && message.join_ref != join.join_ref => {
                 Route::Stale
             }
-            Some(join) if leaves => Route::Leave(&join.handle),
+            Some(join) if is_leave => Route::Leave(&join.handle),
             Some(join) => Route::Push(&join.handle),
         }
     }
@@ -103,12 +105,13 @@ impl<H> Session<H> {
         }
     }
 
-    /// Removes the join matching `is`; `None` if it was already replaced or removed.
-    pub fn remove(&mut self, is: impl Fn(&H) -> bool) -> Option<Join<H>> {
-        let at = self.joins.iter().position(|join| is(&join.handle))?;
-        let removed = self.joins.swap_remove(at);
+    /// Removes the join whose handle matches the predicate. Returns `None` if that join was already
+    /// replaced or removed.
+    pub fn remove(&mut self, predicate: impl Fn(&H) -> bool) -> Option<Join<H>> {
+        let index = self.joins.iter().position(|join| predicate(&join.handle))?;
+        let removed = self.joins.swap_remove(index);
         if self.joins.is_empty() {
-            // An idle connection holds no buffer.
+            // Free the buffer, so that an idle connection uses little memory.
             self.joins = Vec::new();
         }
         Some(removed)

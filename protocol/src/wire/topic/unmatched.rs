@@ -1,4 +1,5 @@
-//! Hints for an unmatched topic: the socket that serves it, or the name that was probably meant.
+//! Builds the hint in an "unmatched topic" error. The hint names the socket that serves the topic,
+//! or the topic that the client probably meant.
 
 use super::{Mount, Topic};
 
@@ -23,49 +24,51 @@ const FORMS: &[(&str, &str, &[Mount])] = &[
     ),
 ];
 
-/// Maximum edit distance from a known name; lower for short names.
+/// The maximum edit distance from a known prefix. Short names are allowed fewer edits.
 const MISTAKES_MAX: usize = 2;
 /// Names are truncated to this length for comparison.
 const COMPARED_CHARS_MAX: usize = 32;
 
-/// Why a topic cannot be joined on a socket, and what to do. Never repeats what was sent.
+/// Explains why a topic cannot be joined on a socket, and what to do instead. The text never
+/// repeats the client's input.
 #[must_use]
 pub fn why_unmatched(mount: Mount, name: &str) -> String {
-    let elsewhere: Vec<Mount> = Mount::ALL
+    let other_mounts: Vec<Mount> = Mount::ALL
         .iter()
         .copied()
         .filter(|other| Topic::parse(*other, name).is_some())
         .collect();
-    if !elsewhere.is_empty() {
+    if !other_mounts.is_empty() {
         return format!(
             "this topic is available on {}, not on {}",
-            paths(&elsewhere),
+            paths(&other_mounts),
             mount.path()
         );
     }
 
-    if let Some((begin, rest, mounts)) = meant(name) {
+    if let Some((prefix, suffix, mounts)) = meant(name) {
         return format!(
-            "there is no such topic; did you mean {begin}:{rest}? That topic is available on {}",
+            "there is no such topic; did you mean {prefix}:{suffix}? That topic is available on {}",
             paths(mounts)
         );
     }
 
-    let here: Vec<String> = FORMS
+    let available_topics: Vec<String> = FORMS
         .iter()
         .filter(|(_, _, mounts)| mounts.contains(&mount))
-        .map(|(begin, rest, _)| format!("{begin}:{rest}"))
+        .map(|(prefix, suffix, _)| format!("{prefix}:{suffix}"))
         .collect();
     format!(
         "there is no such topic. The topics on {} are {}",
         mount.path(),
-        here.join(", ")
+        available_topics.join(", ")
     )
 }
 
-/// The closest known form, ignoring case, separators and word endings.
+/// Returns the known topic pattern that is closest to `name`, ignoring case, separators and small
+/// typos.
 fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [Mount])> {
-    let plain = |text: &str| -> String {
+    let normalize = |text: &str| -> String {
         let letters = text
             .chars()
             .filter(char::is_ascii_alphabetic)
@@ -74,15 +77,16 @@ fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [M
     };
 
     // The id may follow another separator, or be missing.
-    let begin = plain(name.split([':', '/', '.', ' ']).next().unwrap_or_default());
-    let whole = plain(name);
-    if whole.ends_with("discovery") {
-        return FORMS.iter().find(|(begin, ..)| *begin == "agents");
+    let prefix = normalize(name.split([':', '/', '.', ' ']).next().unwrap_or_default());
+    let normalized_name = normalize(name);
+    if normalized_name.ends_with("discovery") {
+        return FORMS.iter().find(|(prefix, ..)| *prefix == "agents");
     }
 
-    let distance = |form: &&(&str, &str, &[Mount])| strsim::osa_distance(&plain(form.0), &begin);
+    let distance =
+        |pattern: &&(&str, &str, &[Mount])| strsim::osa_distance(&normalize(pattern.0), &prefix);
     let nearest = FORMS.iter().min_by_key(distance)?;
-    (distance(&nearest) <= MISTAKES_MAX.min(begin.len() / 3)).then_some(nearest)
+    (distance(&nearest) <= MISTAKES_MAX.min(prefix.len() / 3)).then_some(nearest)
 }
 
 fn paths(mounts: &[Mount]) -> String {

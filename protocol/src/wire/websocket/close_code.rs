@@ -1,5 +1,6 @@
-//! The close codes this server sends. It never sends 1000, after which Phoenix clients up to 1.8.15
-//! do not reconnect. A draining node sends 1012, after which all versions do.
+//! The WebSocket close codes that this server sends. It never sends 1000, because Phoenix clients
+//! up to 1.8.15 do not reconnect after that code. A node that is shutting down sends 1012, after
+//! which all versions reconnect.
 
 macro_rules! close_codes {
     ($($name:ident = $number:literal, $meaning:literal;)*) => {
@@ -18,13 +19,13 @@ macro_rules! close_codes {
                 match self { $(Self::$name => $number,)* }
             }
 
-            /// The number as text, for labels.
+            /// Returns the number as text, for metric labels.
             #[must_use]
             pub const fn text(self) -> &'static str {
                 match self { $(Self::$name => stringify!($number),)* }
             }
 
-            /// When the code is sent, in a sentence.
+            /// Returns a description of when the code is sent.
             #[must_use]
             pub const fn meaning(self) -> &'static str {
                 match self { $(Self::$name => $meaning,)* }
@@ -52,7 +53,7 @@ close_codes! {
     ForeignClass = 4403, "Your host cannot register a class of hosted agents. Either another owner or project has a class with that name, or you have too many classes. Rename the class, or delete unused classes.";
 }
 
-/// Whether a peer may send this code (RFC 6455 §7.4): the reserved ones must not appear on the
+/// Returns whether a client may send this code. RFC 6455 §7.4 forbids the reserved codes on the
 /// wire.
 #[must_use]
 pub fn may_be_received(number: u16) -> bool {

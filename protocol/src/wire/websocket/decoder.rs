@@ -1,16 +1,17 @@
-//! Client frames to messages.
+//! Decodes a client's WebSocket frames into messages.
 //!
-//! The decoder works on the bytes at hand and keeps nothing but an unfinished fragmented message,
-//! so it can be called again at any point without losing its place. It checks what the usual
-//! libraries leave to the caller: the mask bit, the announced length before any byte of it is
-//! stored, the sum and number of fragments, text at the end of a fragmented message, the size of
-//! control frames, and close codes.
+//! The caller owns the input buffer. The decoder's only state is an unfinished fragmented message,
+//! so the caller can simply try again when more bytes have arrived.
+//!
+//! The decoder makes the checks that libraries usually leave to the caller: the mask bit, the
+//! announced length (before any payload is stored), the number and total size of fragments, the
+//! UTF-8 of a reassembled message, the size of control frames, and close codes.
 
 use super::Opcode;
 use super::close_code::{self, CloseCode};
 use crate::limits::CONTROL_PAYLOAD_BYTES_MAX;
 
-/// Bounds of one connection's messages.
+/// The limits on one connection's messages.
 #[derive(Clone, Copy, Debug)]
 pub struct DecoderLimits {
     /// Maximum size of a message, over all its fragments.
@@ -19,7 +20,7 @@ pub struct DecoderLimits {
     pub fragments_max: usize,
 }
 
-/// The peer broke the protocol: close with this code and say why.
+/// The client violated the protocol, and the connection must be closed with this code and reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct ProtocolError {
@@ -50,27 +51,27 @@ pub enum Decoded<'a> {
     /// The frame is incomplete. `need` is a lower bound on its size, always greater than the
     /// buffer's length.
     Incomplete {
-        /// Bytes of the frame, header included, as far as known.
+        /// The size of the frame including its header, as far as it is known yet.
         need: usize,
     },
-    /// A frame that completes nothing: a fragment was stored.
+    /// The frame was a fragment of an unfinished message, and has been buffered.
     Fragment {
         /// Bytes to drop from the front of the buffer.
         consumed: usize,
     },
-    /// A whole text message; UTF-8 was checked.
+    /// A complete text message with valid UTF-8.
     Text {
         /// Bytes to drop from the front of the buffer.
         consumed: usize,
         text: &'a str,
     },
-    /// A whole binary message.
+    /// A complete binary message.
     Binary {
         /// Bytes to drop from the front of the buffer.
         consumed: usize,
         data: &'a [u8],
     },
-    /// Answer with a pong of the same payload.
+    /// The caller must respond with a pong that has the same payload.
     Ping {
         /// Bytes to drop from the front of the buffer.
         consumed: usize,
@@ -84,7 +85,7 @@ pub enum Decoded<'a> {
         /// At most 125 bytes.
         payload: &'a [u8],
     },
-    /// The peer closes; what follows in the buffer is not to be read.
+    /// The client is closing the connection. The rest of the buffer must be ignored.
     Close {
         /// The close code, if the client gave one.
         code: Option<u16>,
@@ -92,7 +93,8 @@ pub enum Decoded<'a> {
     },
 }
 
-/// Decoder of one connection. Holds memory only while a fragmented message is under way.
+/// The decoder of one connection. It allocates memory only while it reassembles a fragmented
+/// message.
 #[derive(Debug, Default)]
 pub struct Decoder {
     fragmented: Option<Box<Fragmented>>,
@@ -103,7 +105,7 @@ struct Fragmented {
     opcode: Opcode,
     data: Vec<u8>,
     fragments: usize,
-    /// Returned by the last call; the next call drops it.
+    /// Whether the last call to `decode` returned this message. The next call then drops it.
     complete: bool,
 }
 
@@ -116,13 +118,13 @@ struct Header {
 }
 
 impl Decoder {
-    /// Whether a fragmented message is under way.
+    /// Returns whether a fragmented message is buffered.
     #[must_use]
     pub fn holds_fragments(&self) -> bool {
         self.fragmented.is_some()
     }
 
-    /// Bytes of the fragmented message that is under way.
+    /// Returns the size of the unfinished fragmented message, or 0 if there is none.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.fragmented
@@ -134,7 +136,8 @@ impl Decoder {
     /// Decodes the first frame of `buffer`, unmasking it in place.
     ///
     /// # Errors
-    /// The peer broke the protocol; the connection is to be closed with the error's code.
+    /// Fails if the client violated the protocol. The caller must close the connection with the
+    /// error's code.
     pub fn decode<'a>(
         &'a mut self,
         buffer: &'a mut [u8],
@@ -182,7 +185,7 @@ impl Decoder {
             return Ok(());
         }
 
-        let held = match (&self.fragmented, header.opcode) {
+        let buffered_bytes = match (&self.fragmented, header.opcode) {
             (None, Opcode::Continuation) => {
                 return Err(broken("continuation frame without a preceding fragment"));
             }
@@ -203,7 +206,7 @@ impl Decoder {
             (None, _) => 0,
         };
 
-        if header.payload_bytes > limits.message_bytes_max.saturating_sub(held) {
+        if header.payload_bytes > limits.message_bytes_max.saturating_sub(buffered_bytes) {
             return Err(TOO_BIG);
         }
         Ok(())
@@ -247,7 +250,8 @@ fn whole_message(
     Ok(Decoded::Text { consumed, text })
 }
 
-/// The header of the first frame, or how many bytes are needed to know more.
+/// Parses the header of the first frame. If the header is incomplete, the inner `Err` is the number
+/// of bytes that the buffer must contain before it is worth trying again.
 fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
     let [first, second, rest @ ..] = buffer else {
         return Ok(Err(2));
@@ -261,8 +265,8 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
         return Err(broken("a client must mask its WebSocket frames"));
     }
 
-    let short = second & 0x7F;
-    let length_bytes = match short {
+    let short_length = second & 0x7F;
+    let length_bytes = match short_length {
         126 => 2,
         127 => 8,
         _ => 0,
@@ -274,18 +278,18 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
 
     let (length, rest) = rest.split_at(length_bytes);
     let payload_bytes = match length_bytes {
-        0 => u64::from(short),
+        0 => u64::from(short_length),
         _ => length
             .iter()
             .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
     };
 
-    let minimal = match length_bytes {
+    let is_minimal_encoding = match length_bytes {
         0 => true,
         2 => payload_bytes > 125,
         _ => payload_bytes > 65_535 && payload_bytes >> 63 == 0,
     };
-    if !minimal {
+    if !is_minimal_encoding {
         return Err(broken(
             "a frame's length must be encoded in as few bytes as possible",
         ));
@@ -325,7 +329,8 @@ fn read_close(payload: &[u8]) -> Result<Decoded<'_>, ProtocolError> {
     }
 }
 
-/// Exclusive-or with the mask, in words that the compiler can widen.
+/// XORs the payload with the mask. It works on 8-byte words, so that the compiler can vectorize the
+/// loop.
 fn unmask(payload: &mut [u8], mask: [u8; 4]) {
     let wide = u64::from_ne_bytes([
         mask[0], mask[1], mask[2], mask[3], mask[0], mask[1], mask[2], mask[3],

@@ -1,5 +1,5 @@
-//! Server frames: one header, no mask, never fragmented. Because they carry no mask they are the
-//! same for every socket: a frame is built once and shared.
+//! Encodes the server's WebSocket frames, which are never masked or fragmented. Without a mask, a
+//! frame's bytes are the same for every socket, so a frame is built once and shared.
 
 use bytes::Bytes;
 
@@ -18,10 +18,11 @@ pub fn frame(opcode: Opcode, payload: &[u8]) -> Bytes {
     out.into()
 }
 
-/// A text frame whose payload, of about `bytes`, is whatever `payload` appends.
-pub fn text_with(bytes: usize, payload: impl FnOnce(&mut Vec<u8>)) -> Bytes {
-    let mut out = Vec::with_capacity(HEADER_BYTES_MAX + bytes);
-    push_text(&mut out, payload);
+/// Builds a text frame whose payload is written by `write_payload`. `size_hint` is the expected
+/// size of the payload.
+pub fn text_with(size_hint: usize, write_payload: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut out = Vec::with_capacity(HEADER_BYTES_MAX + size_hint);
+    push_text(&mut out, write_payload);
     out.into()
 }
 
@@ -32,12 +33,16 @@ pub fn push_header(out: &mut Vec<u8>, opcode: Opcode, payload_bytes: usize) {
     out.extend_from_slice(&header[..header_bytes]);
 }
 
-/// Appends a text frame whose payload is whatever `payload` appends.
-pub fn push_text(out: &mut Vec<u8>, payload: impl FnOnce(&mut Vec<u8>)) {
+/// Appends a text frame whose payload is written by `write_payload`.
+pub fn push_text(out: &mut Vec<u8>, write_payload: impl FnOnce(&mut Vec<u8>)) {
     const SHORTEST: usize = 2;
+
+    // The payload's length is not known yet, so reserve the shortest header. If the header turns
+    // out to be longer, the payload is moved.
     let start = out.len();
     out.extend_from_slice(&[0; SHORTEST]);
-    payload(out);
+    write_payload(out);
+
     let mut header = [0; HEADER_BYTES_MAX];
     let header_bytes = write_header(&mut header, Opcode::Text, out.len() - start - SHORTEST);
     if header_bytes > SHORTEST {
@@ -68,17 +73,16 @@ fn write_header(
     }
 }
 
-/// A server frame, as its header says.
+/// The parsed header of a server frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub opcode: Opcode,
-    /// Bytes of the frame's header.
     pub header_bytes: usize,
-    /// Bytes of the frame's payload.
     pub payload_bytes: usize,
 }
 
-/// Parses the header of a frame from this encoder; `None` if the header is incomplete.
+/// Parses the header of a frame that this encoder built. Returns `None` if the header is
+/// incomplete.
 #[must_use]
 pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
     let [first, length, rest @ ..] = bytes else {
@@ -111,19 +115,20 @@ pub fn ping(payload: &[u8]) -> Bytes {
     frame(Opcode::Ping, payload)
 }
 
-/// The answer to a ping.
+/// Builds the response to a ping.
 #[must_use]
 pub fn pong(payload: &[u8]) -> Bytes {
     frame(Opcode::Pong, payload)
 }
 
-/// A close frame; the reason is cut to what a control frame can hold.
+/// Builds a close frame. The reason is truncated to fit a control frame.
 #[must_use]
 pub fn close(code: CloseCode, reason: &str) -> Bytes {
     close_as(code.number(), reason)
 }
 
-/// The answer to a peer's close: its own code back, or an empty close if it gave none.
+/// Builds the response to a client's close frame. It echoes the client's code, or is empty if the
+/// client sent no code.
 #[must_use]
 pub fn close_echo(number: Option<u16>) -> Bytes {
     match number {

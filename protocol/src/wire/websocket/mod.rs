@@ -1,13 +1,12 @@
 //! Server-side WebSocket frames (RFC 6455): a decoder over a byte slice and an encoder into bytes.
 //!
-//! The codec is our own so that it can bound fragments, check masks, unmask in place and give every
-//! error a close code. A library performs only the handshake.
+//! Muster has its own codec so that it can limit fragments, check masks, unmask in place and assign
+//! a close code to every error. A library performs only the handshake.
 //!
 //! # Layout
-//! * [`decoder`]: client frames to messages; checks masks, lengths, fragments and text
-//! * [`encoder`]: server frames, whose header is written once per message however many sockets it
-//!   goes to
-//! * [`close_code`]: the codes this server sends, and what it does with those it gets
+//! * [`decoder`] turns client frames into messages, and checks masks, lengths, fragments and text.
+//! * [`encoder`] builds server frames. A frame is built once, however many sockets it is sent to.
+//! * [`close_code`] lists the close codes that the server sends, and validates those it receives.
 
 pub mod close_code;
 pub mod decoder;
