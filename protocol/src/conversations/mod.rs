@@ -8,7 +8,8 @@
 //! * [`window`] selects the part of a history to read.
 //! * [`attachments`] finds a turn's files, and [`listing`] searches conversations.
 //! * [`steering`] creates a new turn from messages that a running turn did not read.
-//! * [`end_user`] decides what end users may do and see, and [`end_user_quota`] limits what they may store.
+//! * [`end_user`] decides what end users may do and see, and [`end_user_quota`] limits what they
+//!   may store.
 
 pub mod attachments;
 pub mod conversation;

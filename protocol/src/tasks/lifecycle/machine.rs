@@ -8,7 +8,8 @@
 //!
 //! # Layout
 //! A module may use the modules that are listed below it.
-//! * `timeouts`, `incoming_signals`, `worker_calls` and `restore` handle one kind of event each.
+//! * `timeouts`, `incoming_signals`, `worker_calls`, `sockets` and `restore` handle one kind of
+//!   event each.
 //! * `failures` counts failed attempts and schedules the next try.
 //! * `budget` and `questions` ask the client questions and apply the answers.
 //! * `ending` ends a job.
@@ -24,6 +25,7 @@ mod incoming_signals;
 mod parking;
 mod questions;
 mod restore;
+mod sockets;
 mod stream_parts;
 mod timeouts;
 mod worker_calls;
@@ -33,7 +35,7 @@ pub use self::timeouts::{DEADLINE_EXCEEDED, INPUT_EXPIRED};
 pub use self::worker_calls::GRACE_MS;
 
 use self::worker_calls::IncomingCall;
-use super::event::{Act, Effect, Event, Reason, Socket, Worker};
+use super::event::{Act, Effect, Event, Reason, Worker};
 use super::state::{Claim, Hold, Phase, Work};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
@@ -72,8 +74,8 @@ impl Work {
     }
 }
 
-/// Calls the handler for an event. An event that no longer applies, such as the loss of a socket
-/// that does not own the claim, is ignored.
+/// Calls the handler for an event. An event that no longer applies, such as a failed delivery of
+/// an earlier attempt, is ignored.
 fn route_event(
     state: &mut Work,
     effects: &mut Vec<Effect>,
@@ -138,40 +140,8 @@ fn route_event(
             call_from(worker).add_child(state, effects, child, delay_ms)?;
         }
 
-        (Event::Confirm(socket, heard_at), Some(claim)) if claim.socket == Some(socket.id) => {
-            let claim = confirm_socket(state, claim, *socket, *heard_at);
-            failures::lose_claim_if_silent(state, effects, now, jitter, claim);
-        }
-        (
-            &Event::SocketLost {
-                socket,
-                heard_at,
-                until,
-                load,
-            },
-            Some(claim),
-        ) if matches!(claim.hold, Hold::Socket(_)) && claim.socket == Some(socket) => {
-            let heard_at = claim.heard_at.max(heard_at);
-            state.claim = Some(Claim {
-                hold: Hold::Grace(until),
-                heard_at,
-                load,
-                ..claim
-            });
-        }
-        (
-            &Event::HolderLost {
-                holder,
-                until,
-                load,
-            },
-            Some(claim),
-        ) if claim.hold == Hold::Socket(holder) => {
-            state.claim = Some(Claim {
-                hold: Hold::Grace(until),
-                load,
-                ..claim
-            });
+        (Event::Confirm(..) | Event::SocketLost { .. } | Event::HolderLost { .. }, _) => {
+            sockets::apply(state, effects, now, jitter, event);
         }
         // A provider that the task names may write output without a claim.
         (Event::Refused(agent, reason), claim)
@@ -259,20 +229,4 @@ fn is_repeated_completion(state: &Work, worker: Worker, attempt: Option<u32>) ->
     state.status() == TaskStatus::Completed
         && (attempt.is_some() || !state.policy.is_named)
         && claims::find_for_caller(state, worker, attempt).is_ok()
-}
-
-/// Records that the claim's socket is still open, and returns the updated claim.
-fn confirm_socket(
-    state: &mut Work,
-    claim: Claim,
-    socket: Socket,
-    last_seen_at: Timestamp,
-) -> Claim {
-    let claim = Claim {
-        hold: Hold::Socket(socket.holder),
-        heard_at: claim.heard_at.max(last_seen_at),
-        ..claim
-    };
-    state.claim = Some(claim);
-    claim
 }

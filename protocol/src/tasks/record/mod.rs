@@ -3,7 +3,8 @@
 //!
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
-//! * [`queue_record`], [`policy`], [`links`] and [`waits`] define the data that only a queued task has.
+//! * [`queue_record`], [`policy`], [`links`] and [`waits`] define the data that only a queued task
+//!   has.
 //! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`] and
 //!   [`progress`] define the other values in the record.
 

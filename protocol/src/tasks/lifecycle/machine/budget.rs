@@ -22,7 +22,8 @@ const QUESTION_EXPIRY_MS: i64 = 7 * DAY_MS;
 const STOPPED_TASKS_MAX: usize = 2_000;
 
 /// Records that a task has stopped because this task's budget is spent, and asks for more budget if
-/// `question` is given. `grants_seen` is how often the budget had been raised when the task stopped.
+/// `question` is given. `grants_seen` is how often the budget had been raised when the task
+/// stopped.
 pub(super) fn on_task_stopped(
     state: &mut Work,
     effects: &mut Vec<Effect>,

@@ -51,8 +51,8 @@ pub(super) fn extend(state: &mut Work, now: Timestamp, needs_ms: i64) {
     }
 }
 
-/// Notifies the ancestors of a long sleep. A worker requests more time only when a sleep comes close
-/// to its own task's deadline, but an ancestor's deadline may be much sooner.
+/// Notifies the ancestors of a long sleep. A worker requests more time only when a sleep comes
+/// close to its own task's deadline, but an ancestor's deadline may be much sooner.
 pub(super) fn announce_long_sleep(effects: &mut Vec<Effect>, request: &Wait) {
     if let Some(sleep_ms) = request.sleep_ms
         && sleep_ms >= LONG_SLEEP_MS

@@ -131,8 +131,8 @@ pub(super) fn record_failed_attempt(
         _ => description.to_owned(),
     };
 
-    // A lost worker costs no try if another job may have crashed that worker. However, a client that
-    // allows only one try does not want the job to run twice for any reason.
+    // A lost worker costs no try if another job may have crashed that worker. However, a client
+    // that allows only one try does not want the job to run twice for any reason.
     let may_blame_other_jobs = reason == Reason::Lease && state.policy.tries_max > 1;
     let lost_with = if may_blame_other_jobs {
         claim.load.others(state.suspect_limit())

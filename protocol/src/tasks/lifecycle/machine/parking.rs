@@ -22,8 +22,8 @@ const WAKE_DELAY_MS_PER_CHILD: i64 = 10;
 
 /// Parks the task after its worker has stopped working on it.
 pub(super) fn park(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp, claim: Claim) {
-    // The expiry of these questions was postponed so that the worker could withdraw them. The worker
-    // has not done so, which means that they now expire for good.
+    // The expiry of these questions was postponed so that the worker could withdraw them. The
+    // worker has not done so, which means that they now expire for good.
     for open in &mut state.waits.open {
         if open.expired_at.is_some() {
             open.expires_at = Some(now);

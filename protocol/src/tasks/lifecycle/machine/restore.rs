@@ -1,8 +1,8 @@
 //! Handles a job that was open when the store was restored from a backup.
 //!
-//! A worker may have kept running through the restore, and be further along than the store knows. If
-//! that worker continued, the output and step records written after the backup would be missing. So
-//! every earlier claim becomes invalid, and a job that cannot be run again fails.
+//! A worker may have kept running through the restore, and be further along than the store knows.
+//! If that worker continued, the output and step records written after the backup would be missing.
+//! So every earlier claim becomes invalid, and a job that cannot be run again fails.
 
 use super::{claims, ending, parking};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -53,8 +53,8 @@ pub(super) fn apply(
         None => state.claim = None,
     }
 
-    // Skip the attempt numbers that were given out after the backup. The gap depends on the time, so
-    // that restoring one backup twice does not give out the same numbers twice.
+    // Skip the attempt numbers that were given out after the backup. The gap depends on the time,
+    // so that restoring one backup twice does not give out the same numbers twice.
     let gap = RESTORE_ATTEMPT_GAP * (1 + (restored_at.unix_ms_unsigned() % 997) as u32);
     state.attempt_floor = state.attempt.max(state.attempt_floor) + gap;
     state.restored_at = Some(restored_at);
@@ -75,8 +75,8 @@ fn reason_against_rerun(state: &Work, claim: Claim) -> Option<&'static str> {
     }
 }
 
-/// Fails a restored task when its provider acts on it without a claim. The provider may have started
-/// the task after the backup was made, and its call does not show whether it did.
+/// Fails a restored task when its provider acts on it without a claim. The provider may have
+/// started the task after the backup was made, and its call does not show whether it did.
 pub(super) fn reject_work_without_claim(
     state: &mut Work,
     effects: &mut Vec<Effect>,

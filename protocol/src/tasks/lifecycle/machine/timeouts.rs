@@ -138,9 +138,10 @@ fn fail_for_unanswered_question(
 
 /// Keeps an expired question from failing a task that may no longer need the answer.
 ///
-/// A handler that uses steps can race a question against another wait, such as a sleep. If the other
-/// wait ended first, the next worker will withdraw the question. So the question stops accepting
-/// answers now, but fails the task only if that worker parks the task with the question still open.
+/// A handler that uses steps can race a question against another wait, such as a sleep. If the
+/// other wait ended first, the next worker will withdraw the question. So the question stops
+/// accepting answers now, but fails the task only if that worker parks the task with the question
+/// still open.
 fn postpone_expiry_until_replay(state: &mut Work, effects: &mut Vec<Effect>, now: Timestamp) {
     if !state.has_step_records() {
         return;

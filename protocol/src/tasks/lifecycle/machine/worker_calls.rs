@@ -1,4 +1,5 @@
-//! Handles a worker's call about a job, such as a request to renew its claim, wait, complete or fail.
+//! Handles a worker's call about a job, such as a request to renew its claim, wait, complete or
+//! fail.
 //!
 //! Every call first checks and renews the worker's claim, and then performs the requested action.
 
@@ -51,8 +52,8 @@ impl IncomingCall {
         Ok(())
     }
 
-    /// Adds a child task. The request has no attempt number, so any process of the claim's agent may
-    /// send it.
+    /// Adds a child task. The request has no attempt number, so any process of the claim's agent
+    /// may send it.
     pub(super) fn add_child(
         &self,
         state: &mut Work,
@@ -89,9 +90,10 @@ impl IncomingCall {
         }
         restore::reject_work_without_claim(state, effects, self.now)?;
 
-        // The process that lost the previous claim gets that claim back instead of a new one. Without
-        // a socket, that process cannot be told apart from its replacement. Only a completion is then
-        // credited to it, because otherwise the task would never run out of tries.
+        // The process that lost the previous claim gets that claim back instead of a new one.
+        // Without a socket, that process cannot be told apart from its replacement. Only a
+        // completion is then credited to it, because otherwise the task would never run out of
+        // tries.
         let is_from_lost_claim = state
             .claim
             .is_some_and(|lost_claim| match self.worker.socket {
@@ -152,7 +154,8 @@ impl IncomingCall {
                 claim.hold = Hold::Socket(socket.holder);
                 claim.socket = Some(socket.id);
             }
-            // The claim is extended only briefly, because this may be the last call of a dead process.
+            // The claim is extended only briefly, because this may be the last call of a dead
+            // process.
             (None, Hold::Grace(until)) => {
                 claim.hold = Hold::Grace(until.max(self.now.plus_ms(GRACE_MS.into())));
             }
@@ -195,8 +198,8 @@ impl IncomingCall {
                 let excluded_until = now.plus_ms(delay_ms.unwrap_or(EXCLUSION_MS));
                 failures::exclude_worker(state, effects, now, claim, excluded_until);
 
-                // Whatever blocks one process of a named provider blocks its other processes too, so
-                // the delay then applies to the whole task.
+                // Whatever blocks one process of a named provider blocks its other processes too,
+                // so the delay then applies to the whole task.
                 let task_delay_ms = if has_named_provider {
                     delay_ms.unwrap_or(0)
                 } else {
