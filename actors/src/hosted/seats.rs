@@ -21,7 +21,7 @@ use smol_str::SmolStr;
 use super::relay::{REROUTE_PAUSE, Relay};
 use crate::runtime;
 
-/// How long a shutdown waits for the agents' code to handle the close events of its clients.
+/// How long a shutdown waits for the agents' code to handle the close events of their clients.
 const CLOSES_HANDLED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct Seats {

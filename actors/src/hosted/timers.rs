@@ -187,7 +187,7 @@ impl Timers {
             let firing = Firing {
                 timer: timer.clone(),
                 attempt,
-                next_at: next_occurrence().map(|next_occurrence| next_occurrence.at),
+                next_at: next_occurrence().map(|next| next.at),
             };
             let request = Inquiry {
                 event: Event::Timer(Box::new(firing)),

@@ -69,7 +69,7 @@ impl Interventions {
         let key_hash = question
             .key
             .as_ref()
-            .map(|key_hash| hash(&[from.as_bytes(), key_hash.as_bytes()]));
+            .map(|key| hash(&[from.as_bytes(), key.as_bytes()]));
         let intervention = question.ask(
             from,
             InterventionId::new(now, self.context.environment.id_entropy()),

@@ -1,6 +1,6 @@
 //! One subscriber of a channel, with the messages that are buffered for it. A new subscriber first
 //! receives the member list, then the history that it requested, and then the messages that were
-//! published in the meantime.
+//! published in the meantime. On a channel with history, each message has a sequence number (seq).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

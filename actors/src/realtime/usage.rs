@@ -199,7 +199,7 @@ impl Meters {
         let connections_max = app
             .limits
             .connections_max
-            .map_or(default_max, |connections_max| connections_max as usize);
+            .map_or(default_max, |max| max as usize);
         self.connections
             .place_among_all(counted_as(app.id), connections_max)
     }

@@ -99,7 +99,7 @@ pub struct Timer {
 
 #[allow(
     clippy::cast_possible_truncation,
-    reason = "a time beyond all times is the last there is"
+    reason = "the cast saturates at the latest representable time"
 )]
 fn whole_ms(ms: f64) -> i64 {
     ms.round() as i64

@@ -330,7 +330,7 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
     let text = without_wrapping(text);
     let parse_id = |text: &str| {
         text.get(..ID_CHARS)
-            .filter(|parse_id| !parse_id.contains('-'))?
+            .filter(|id| !id.contains('-'))?
             .parse()
             .ok()
     };

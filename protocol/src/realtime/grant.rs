@@ -193,13 +193,13 @@ impl Claims {
             Some(names) => Actions::named(names.iter().map(String::as_str)).and(key.actions),
             None => key.actions,
         };
-        let profile = self
+        let description = self
             .peer_metadata
             .map(|metadata| Described::new(&peer, metadata));
         let details = Terms {
             expires_at,
             channels: channels.map(Box::new),
-            described: profile,
+            described: description,
         };
 
         Ok(Grant {
@@ -254,11 +254,11 @@ impl Grant {
         let expires_at = principal
             .expires_at
             .map(|end| end.unix_ms().div_euclid(1_000));
-        let profile = metadata.map(|metadata| Described::new(&peer, metadata));
+        let description = metadata.map(|metadata| Described::new(&peer, metadata));
         let details = Terms {
             expires_at,
             channels: None,
-            described: profile,
+            described: description,
         };
 
         let may_write = principal.scopes.allows(Scope::Write);
@@ -285,14 +285,16 @@ impl Grant {
     /// Returns the metadata that other peers can see.
     #[must_use]
     pub fn metadata(&self) -> Option<&Json> {
-        self.described().map(|profile| &profile.metadata)
+        self.described().map(|description| &description.metadata)
     }
 
     /// Returns the peer's entry in member lists.
     #[must_use]
     pub fn entry(&self) -> Json {
-        self.described()
-            .map_or_else(|| entry(&self.peer, None), |profile| profile.entry.clone())
+        self.described().map_or_else(
+            || entry(&self.peer, None),
+            |description| description.entry.clone(),
+        )
     }
 
     fn described(&self) -> Option<&Described> {

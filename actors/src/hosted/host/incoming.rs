@@ -36,15 +36,15 @@ impl Host {
             FromHost::Ack(_) => {
                 return Err("the host acknowledged more frames than the server sent");
             }
-            FromHost::Of(id, frame) => self.forward(&mut state, socket, id, frame, text),
+            FromHost::Of(run_id, frame) => self.forward(&mut state, socket, run_id, frame, text),
             FromHost::Ask(request_id, request) => self.answer(&mut state, request_id, request),
-            FromHost::Tunnel(id, frame) => {
+            FromHost::Tunnel(tunnel_id, frame) => {
                 drop(state);
                 let tunnels = self.tunnels.as_ref().ok_or(
                     "code on this host cannot open connections to other agents, because some nodes run an \
                      older release. Upgrade every node",
                 )?;
-                return tunnels.handle_frame(id, frame, &self.classes);
+                return tunnels.handle_frame(tunnel_id, frame, &self.classes);
             }
             FromHost::Drain => {
                 drop(state);
