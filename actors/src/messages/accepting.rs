@@ -231,7 +231,7 @@ impl Commit for Accepting {
             };
 
             // Store the earlier messages first, to preserve their order. The sender's later
-            // messages cannot overtake the handoff, because `Messages::send` waits for it.
+            // messages cannot overtake the handoff, because `MessageService::send` waits for it.
             self.accept(std::mem::take(&mut plain)).await;
             let (task, handoff) = *handoff;
             let accepting = self.clone();

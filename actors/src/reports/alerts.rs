@@ -1,13 +1,14 @@
 //! Evaluates the alert rules every few seconds, and notifies subscribers when a condition begins,
-//! worsens or ends.
+//! worsens or clears.
 //!
-//! One node, the first that is not draining, sends the alerts derived from figures. When that role
-//! moves, conditions that still hold are announced again. Each node reports what only it knows:
-//! agents that left it, and its own health. The alerts on queues and quotas come from
-//! `actors/src/admin/backlog.rs`, which can ask all nodes for their workers.
+//! The alerts that are derived from stored data are the same on all nodes, so only one node sends
+//! them: the first cluster member that is not shutting down. When another node takes over that
+//! role, it announces the active alerts again. Every node reports the conditions that only it can
+//! see, which are its own health and the agents that disconnected from it. The alerts about queues
+//! and quotas come from `actors/src/admin/backlog.rs`, which can query the workers of all nodes.
 //!
-//! A round examines a bounded number of agents and the next continues after them, so every agent is
-//! examined and a large fleet does not lengthen a round.
+//! Each round examines a limited number of agents, and the next round continues after them. Every
+//! agent is therefore examined eventually, and a large fleet does not make a round longer.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -41,24 +42,26 @@ pub struct Alerts {
 #[derive(Default)]
 struct AlertState {
     book: ActiveAlerts,
-    /// The dropped-entry count at the last check.
+    /// The number of dropped analytics entries at the last check.
     dropped: u64,
-    /// The store's failures at the last check, and until when the newest counts.
+    /// The number of store failures at the last check.
     store_failures: u64,
+    /// The time until which the latest store failure keeps the alert active.
     failing_until_ms: u64,
     without_host: Lasting<Subject>,
     /// Each agent's disputed payment channels at the last check, in the order of their ids.
     disputes: HashMap<AgentId, Vec<PaymentChannelId>>,
     /// Agents that went offline and are not checked yet; bounded by `conditions_max`.
     gone: BTreeSet<AgentId>,
-    /// Cursors of the three scans: agents with an offline alert, with recent figures, and with open
-    /// tasks.
+    /// The cursor of the scan of agents with an `OfflineWithTasks` alert.
     left_after: Option<AgentId>,
+    /// The cursor of the scan of agents with recent activity.
     window_after: Option<AgentId>,
+    /// The cursor of the scan of agents with open tasks.
     open_after: Option<AgentId>,
 }
 
-/// Agents whose figures are checked per round; the next round continues after them.
+/// The maximum number of agents whose analytics are read in one round.
 const AGENTS_MAX: usize = 10_000;
 /// How long a failure of the store keeps its alert active.
 const FAILING_MS: u64 = 60_000;
@@ -113,33 +116,35 @@ impl Alerts {
         self.told.lock().book.told(&(subject, kind)).is_some()
     }
 
-    /// Drops the alerts of these kinds without a word, since another node reports them.
+    /// Drops the alerts of these kinds without announcing it, because another node now reports
+    /// them.
     pub(crate) fn forget(&self, kinds: &[Kind]) {
         self.told.lock().book.forget(kinds);
     }
 
-    /// Raises the alerts of a kind that hold, and clears its others.
-    pub(crate) fn replace(&self, kind: Kind, holding: &HashMap<Subject, Severity>) {
+    /// Raises an alert of this kind for each subject in `current`, and clears the kind's other
+    /// alerts.
+    pub(crate) fn replace(&self, kind: Kind, current: &HashMap<Subject, Severity>) {
         let active = self.told.lock().book.subjects(kind);
         for subject in active
             .iter()
-            .filter(|subject| !holding.contains_key(*subject))
+            .filter(|subject| !current.contains_key(*subject))
         {
             self.note_other(subject, kind, None);
         }
-        for (subject, severity) in holding {
+        for (subject, severity) in current {
             self.note_other(subject, kind, Some(*severity));
         }
     }
 
-    /// Takes the room that is left on the embedded store's volume.
+    /// Updates the disk alert from the free space on the embedded store's volume.
     pub fn note_free_bytes(&self, free_bytes: u64) {
         let severity = alerts::disk(free_bytes, self.is_active(Subject::Node, Kind::DiskFull));
         self.note_other(&Subject::Node, Kind::DiskFull, severity);
     }
 
-    /// Takes the number of damaged rows that this node has found. The alert lasts until the node
-    /// stops.
+    /// Updates the damage alert from the number of damaged rows that this node has found. The alert
+    /// lasts until the node stops.
     pub fn note_damaged_rows(&self, rows: u64) {
         self.note_other(
             &Subject::Node,
@@ -148,7 +153,8 @@ impl Alerts {
         );
     }
 
-    /// Checks this node's own counters. That needs no store, and so works while the store fails.
+    /// Checks this node's own counters. The check does not use the store, so it also works while
+    /// the store is failing.
     pub fn look_at_node(&self) {
         let metrics = &self.context.metrics;
         let now_ms = self.context.environment.monotonic_ms();
@@ -173,31 +179,35 @@ impl Alerts {
             .is_empty();
         drop(state);
 
-        for (kind, holds, severity) in [
+        for (kind, is_active, severity) in [
             (Kind::FiguresDropped, is_dropping, Severity::Critical),
             (Kind::StoreFailing, is_failing, Severity::Critical),
             (Kind::NoHost, has_no_host, Severity::Error),
         ] {
-            self.note_other(&Subject::Node, kind, holds.then_some(severity));
+            self.note_other(&Subject::Node, kind, is_active.then_some(severity));
         }
     }
 
     /// Runs one round of the checks of agents.
     ///
     /// # Errors
-    /// A store cannot be read; the remaining checks run next time.
+    /// Fails if a store cannot be read. The remaining checks then run in the next round.
     pub async fn look(&self) -> StoreResult<()> {
-        let left = {
-            let mut told = self.told.lock();
-            let all = told
+        let offline_agents = {
+            let mut state = self.told.lock();
+            let alerted_agents = state
                 .book
                 .agents(Kind::OfflineWithTasks)
                 .into_iter()
                 .collect();
-            alerts::next_part(&all, &mut told.left_after, self.settings.agents_per_round)
+            alerts::next_part(
+                &alerted_agents,
+                &mut state.left_after,
+                self.settings.agents_per_round,
+            )
         };
 
-        for agent in left {
+        for agent in offline_agents {
             if self.online.contains(agent) || self.in_progress(agent).await? == 0 {
                 self.note(agent, Kind::OfflineWithTasks, None).await;
             }
@@ -222,7 +232,7 @@ impl Alerts {
             }
         }
 
-        let before = std::mem::replace(&mut self.told.lock().disputes, disputes.clone());
+        let previous_disputes = std::mem::replace(&mut self.told.lock().disputes, disputes.clone());
         let active = self.told.lock().book.agents(Kind::PaymentDispute);
         for agent in active {
             if !disputes.contains_key(&agent) {
@@ -231,12 +241,13 @@ impl Alerts {
         }
 
         for (agent, channels) in disputes {
-            // Forgetting the active alert raises it again, so that a further dispute is not hidden
-            // by the first.
-            if before
-                .get(&agent)
-                .is_some_and(|known| channels.iter().any(|id| known.binary_search(id).is_err()))
-            {
+            // If the agent has a new dispute, forget its active alert so that the alert is raised
+            // again. Otherwise the earlier dispute would hide the new one.
+            if previous_disputes.get(&agent).is_some_and(|previous| {
+                channels
+                    .iter()
+                    .any(|id| previous.binary_search(id).is_err())
+            }) {
                 let condition = (Subject::Agent(agent), Kind::PaymentDispute);
                 self.told
                     .lock()
@@ -257,12 +268,15 @@ impl Alerts {
         subject: &Subject,
         kind: Kind,
     ) -> Option<Vec<PaymentChannelId>> {
-        let agent = subject.agent().filter(|_| kind == Kind::PaymentDispute)?;
+        if kind != Kind::PaymentDispute {
+            return None;
+        }
+        let agent = subject.agent()?;
+
         let state = self.told.lock();
+        let channels = state.disputes.get(&agent)?;
         Some(
-            state
-                .disputes
-                .get(&agent)?
+            channels
                 .iter()
                 .rev()
                 .take(CHANNELS_NAMED_MAX)
@@ -271,144 +285,147 @@ impl Alerts {
         )
     }
 
-    /// Checks the next page of agents in id order, starting over after the last.
+    /// Checks the failure rates and dead letters of the next page of agents, in id order. After the
+    /// last page, the scan starts over.
     async fn look_at_figures(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
-        let figures = self.analytics.store();
+        let analytics_store = self.analytics.store();
         let since = |minutes: i64| Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
         let after = self.told.lock().window_after;
-        let window = figures
+        let window = analytics_store
             .figures_by_agent(Interval::Minute, since(WINDOW_MINUTES), after, AGENTS_MAX)
             .await?;
-        let upto = window
-            .last()
-            .filter(|_| window.len() >= AGENTS_MAX)
-            .map(|(agent, _)| *agent);
+        let page_end = last_agent_of_full_page(&window);
 
         let window: HashMap<AgentId, Figures> = window.into_iter().collect();
         // Leave the alerts of agents outside this page unchanged.
-        let told = |kind| {
+        let alerted_agents = |kind| {
             self.told
                 .lock()
                 .book
                 .agents(kind)
                 .into_iter()
-                .filter(move |agent| is_between(*agent, after, upto))
+                .filter(move |agent| is_between(*agent, after, page_end))
         };
 
         let agents: BTreeSet<AgentId> = window
             .keys()
             .copied()
-            .chain(told(Kind::FailureRate))
+            .chain(alerted_agents(Kind::FailureRate))
             .collect();
-        let of = |agent: &AgentId| window.get(agent).copied().unwrap_or_default();
+        let counters_of = |agent: &AgentId| window.get(agent).copied().unwrap_or_default();
         for agent in agents {
-            let before = self
+            let reported = self
                 .told
                 .lock()
                 .book
                 .told(&(Subject::Agent(agent), Kind::FailureRate));
-            let severity = alerts::failure_rate(&of(&agent), &self.settings, before);
+            let severity = alerts::failure_rate(&counters_of(&agent), &self.settings, reported);
             self.note(agent, Kind::FailureRate, severity).await;
         }
 
         let agents: BTreeSet<AgentId> = window
             .keys()
             .copied()
-            .chain(told(Kind::DeadLetters))
+            .chain(alerted_agents(Kind::DeadLetters))
             .collect();
 
         for agent in agents {
-            self.note(agent, Kind::DeadLetters, alerts::dead_letters(&of(&agent)))
-                .await;
+            self.note(
+                agent,
+                Kind::DeadLetters,
+                alerts::dead_letters(&counters_of(&agent)),
+            )
+            .await;
         }
 
-        self.told.lock().window_after = upto;
+        self.told.lock().window_after = page_end;
         self.look_at_open().await
     }
 
     /// Checks the next page of agents with open tasks for stalls.
     async fn look_at_open(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
-        let figures = self.analytics.store();
+        let analytics_store = self.analytics.store();
         let after = self.told.lock().open_after;
         let yesterday = Interval::Day.floor(now.plus_ms(-DAY_MS));
-        let days = figures
+        let days = analytics_store
             .figures_by_agent(Interval::Day, yesterday, after, AGENTS_MAX)
             .await?;
-        let upto = days
-            .last()
-            .filter(|_| days.len() >= AGENTS_MAX)
-            .map(|(agent, _)| *agent);
+        let page_end = last_agent_of_full_page(&days);
 
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
 
-        // An agent with minute figures also has day figures, so this covers the same page.
-        let recent = figures
+        // An agent with counters for a minute also has counters for that day, so this query covers
+        // the same page of agents.
+        let recent = analytics_store
             .figures_by_agent(Interval::Minute, since, after, AGENTS_MAX)
             .await?;
         let recent: HashMap<AgentId, Figures> = recent.into_iter().collect();
-        let is_open = |(_, days): &(AgentId, Figures)| {
+        let has_many_open_tasks = |(_, days): &(AgentId, Figures)| {
             let ended = days.tasks_completed + days.tasks_failed + days.tasks_cancelled;
             days.tasks_created.saturating_sub(ended) >= self.settings.stalled_open_min
         };
 
-        let told = self.told.lock().book.agents(Kind::Stalled);
-        let told = told
+        let already_stalled = self.told.lock().book.agents(Kind::Stalled);
+        let already_stalled = already_stalled
             .into_iter()
-            .filter(|agent| is_between(*agent, after, upto));
+            .filter(|agent| is_between(*agent, after, page_end));
         let candidates: BTreeSet<AgentId> = days
             .into_iter()
-            .filter(is_open)
+            .filter(has_many_open_tasks)
             .map(|(agent, _)| agent)
-            .chain(told)
+            .chain(already_stalled)
             .collect();
 
-        let mut ended = after;
-        for agent in alerts::next_part(&candidates, &mut ended, self.settings.agents_per_round) {
+        let mut cursor = after;
+        for agent in alerts::next_part(&candidates, &mut cursor, self.settings.agents_per_round) {
             let recent = recent.get(&agent).copied().unwrap_or_default();
             let open =
                 self.count(agent, TaskStatus::Pending).await? + self.in_progress(agent).await?;
             // Exclude tasks too recent to have been completed.
             let open = open.saturating_sub(recent.tasks_created);
-            let before = self.is_active(Subject::Agent(agent), Kind::Stalled);
-            let severity = alerts::stalled(open, recent.tasks_completed, &self.settings, before);
+            let is_active = self.is_active(Subject::Agent(agent), Kind::Stalled);
+            let severity = alerts::stalled(open, recent.tasks_completed, &self.settings, is_active);
             self.note(agent, Kind::Stalled, severity).await;
         }
 
         // Continue within this page, then with the next, then start over.
-        self.told.lock().open_after = ended.or(upto);
+        self.told.lock().open_after = cursor.or(page_end);
         Ok(())
     }
 
     /// Queues agents that went offline, to check them for tasks in progress.
     pub async fn on_agents_offline(&self, agents: &HashSet<AgentId>) -> StoreResult<()> {
         {
-            let mut told = self.told.lock();
-            let room = self.settings.conditions_max.saturating_sub(told.gone.len());
-            told.gone.extend(agents.iter().take(room));
+            let mut state = self.told.lock();
+            let capacity = self
+                .settings
+                .conditions_max
+                .saturating_sub(state.gone.len());
+            state.gone.extend(agents.iter().take(capacity));
         }
         self.look_at_gone().await
     }
 
     /// Checks one batch of the agents that went offline; the rest wait for later rounds.
     async fn look_at_gone(&self) -> StoreResult<()> {
-        let part = {
-            let mut told = self.told.lock();
-            let part: Vec<AgentId> = told
+        let batch = {
+            let mut state = self.told.lock();
+            let batch: Vec<AgentId> = state
                 .gone
                 .iter()
                 .take(self.settings.agents_per_round.max(1))
                 .copied()
                 .collect();
-            part.iter().for_each(|agent| {
-                told.gone.remove(agent);
-            });
-            part
+            for agent in &batch {
+                state.gone.remove(agent);
+            }
+            batch
         };
 
-        for agent in part {
+        for agent in batch {
             if self.in_progress(agent).await? > 0 && !self.online.contains(agent) {
                 self.note(agent, Kind::OfflineWithTasks, Some(Severity::Warning))
                     .await;
@@ -418,9 +435,10 @@ impl Alerts {
         Ok(())
     }
 
-    /// Notes the severity of an agent's condition, and tells the agent and its owner of a change.
-    async fn note(&self, agent: AgentId, kind: Kind, now: Option<Severity>) {
-        let Some(alert) = self.change(&Subject::Agent(agent), kind, now) else {
+    /// Records the severity of an agent's condition. If the alert changes, notifies the agent and
+    /// its owner.
+    async fn note(&self, agent: AgentId, kind: Kind, severity: Option<Severity>) {
+        let Some(alert) = self.change(&Subject::Agent(agent), kind, severity) else {
             return;
         };
 
@@ -436,15 +454,15 @@ impl Alerts {
         }
     }
 
-    /// Like [`Self::note`] for a node, an owner or a queue. The operator may have to act, so it is
-    /// logged too.
-    fn note_other(&self, subject: &Subject, kind: Kind, now: Option<Severity>) {
-        let Some(alert) = self.change(subject, kind, now) else {
+    /// Like [`Self::note`], for an alert about the node, an owner or a queue. The operator may have
+    /// to act on such an alert, so it is also logged.
+    fn note_other(&self, subject: &Subject, kind: Kind, severity: Option<Severity>) {
+        let Some(alert) = self.change(subject, kind, severity) else {
             return;
         };
 
         let user = subject.user().map(tracing::field::display);
-        if now.is_some() {
+        if severity.is_some() {
             tracing::warn!(alert = kind.as_str(), user, "{}", kind.message());
         } else {
             tracing::info!(alert = kind.as_str(), user, "an alert has cleared");
@@ -453,17 +471,23 @@ impl Alerts {
         match (subject.user(), subject.queue()) {
             (Some(user), _) => self.publish(AnalyticsScope::User(Some(user)), alert),
             (None, None) => self.publish(AnalyticsScope::Global, alert),
-            // Any agent may join the global topic, and is not to learn the capabilities of others'
-            // tasks.
+            // Any agent may join the global topic, so it must not reveal the capabilities of other
+            // agents' tasks.
             (None, Some(_)) => {}
         }
     }
 
-    /// Records a severity, and gives the event `alert` if that is to be reported.
-    fn change(&self, subject: &Subject, kind: Kind, now: Option<Severity>) -> Option<Json> {
+    /// Records a severity, and returns the payload of the `alert` event if there is a change to
+    /// report.
+    fn change(
+        &self,
+        subject: &Subject,
+        kind: Kind,
+        current_severity: Option<Severity>,
+    ) -> Option<Json> {
         let change = self.told.lock().book.note(
             (subject.clone(), kind),
-            now,
+            current_severity,
             self.settings.conditions_max,
         )?;
         let (severity, message) = match change {
@@ -520,6 +544,14 @@ impl Alerts {
             .await?
             .total)
     }
+}
+
+/// Returns the last agent of a page, or `None` if the page is not full and so ends the scan.
+fn last_agent_of_full_page(page: &[(AgentId, Figures)]) -> Option<AgentId> {
+    if page.len() < AGENTS_MAX {
+        return None;
+    }
+    page.last().map(|(agent, _)| *agent)
 }
 
 fn is_between(agent: AgentId, after: Option<AgentId>, upto: Option<AgentId>) -> bool {

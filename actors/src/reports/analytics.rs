@@ -1,8 +1,9 @@
-//! Counts figures in memory and flushes them to their store every second, so counting never waits.
+//! The analytics service. It counts agent activity in memory and flushes the counters to the
+//! analytics store every second, so counting never waits.
 //!
-//! A node flushes before it reads; other nodes' counts are up to a second behind, and a killed node
-//! loses that second. While the store is unavailable, counts accumulate up to a bound and the
-//! excess is reported as dropped.
+//! A node flushes its own counters before it answers a query. The counters of other nodes are up to
+//! a second behind, and a node that is killed loses that second. While the store is unavailable,
+//! counters accumulate up to a limit, and the excess is reported as dropped.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,14 +34,15 @@ pub enum FigureScope {
 }
 
 type Key = (AgentId, SmolStr, Timestamp);
-/// Every chunk is counted here, hence the fast hash. Keys begin with an id that the server chose.
+/// The counters that are not stored yet. Every chunk is counted here, so the map uses a fast hash.
+/// That is safe because each key begins with an id that the server chose.
 type Pending = HashMap<Key, Figures, foldhash::fast::RandomState>;
 
 pub struct Analytics {
     context: Arc<Context>,
     figures: Arc<dyn FigureStore>,
     pending: Mutex<Pending>,
-    /// Entries that may wait for the store.
+    /// The maximum number of entries in `pending`.
     entries_max: usize,
     agents_per_user_max: usize,
     /// Serialises flushes, so that all earlier counts are stored when one returns.
@@ -64,11 +66,11 @@ const PURGE_ROWS_MAX: usize = 10_000;
 
 impl Analytics {
     #[must_use]
-    pub fn new(context: &Arc<Context>, figures: Arc<dyn FigureStore>) -> Arc<Self> {
+    pub fn new(context: &Arc<Context>, store: Arc<dyn FigureStore>) -> Arc<Self> {
         let pending = Mutex::default();
         let flushing = tokio::sync::Mutex::default();
         Arc::new(Self {
-            figures,
+            figures: store,
             context: context.clone(),
             pending,
             entries_max: context.limits.analytics_entries_max,
@@ -92,30 +94,31 @@ impl Analytics {
         let minute = Interval::Minute.floor(self.context.environment.now());
         let mut pending = self.pending.lock();
         for event in events {
-            let (agent, capability, figures, global) = event.counts();
-            // An unassigned task counts only towards the global total.
-            if global && agent != everybody() {
+            let (agent, capability, counters, counts_globally) = event.counts();
+            // An unassigned task's provider is already the id of the global totals, so it must not
+            // be added twice.
+            if counts_globally && agent != everybody() {
                 self.add(
                     &mut pending,
                     (everybody(), capability.clone(), minute),
-                    &figures,
+                    &counters,
                 );
             }
-            self.add(&mut pending, (agent, capability, minute), &figures);
+            self.add(&mut pending, (agent, capability, minute), &counters);
         }
     }
 
-    fn add(&self, pending: &mut Pending, key: Key, figures: &Figures) {
+    fn add(&self, pending: &mut Pending, key: Key, counters: &Figures) {
         if pending.len() >= self.entries_max && !pending.contains_key(&key) {
             self.context.metrics.figures_dropped.inc();
             return;
         }
-        pending.entry(key).or_default().add(figures);
+        pending.entry(key).or_default().add(counters);
     }
 
     /// Writes pending counts to the store. On failure they are kept for the next flush.
     pub async fn flush(&self) -> Result<(), StoreError> {
-        let _alone = self.flushing.lock().await;
+        let _flush_lock = self.flushing.lock().await;
         let taken = std::mem::take(&mut *self.pending.lock());
         if taken.is_empty() {
             return Ok(());
@@ -123,38 +126,38 @@ impl Analytics {
 
         let entries = taken
             .iter()
-            .map(|((agent, capability, minute), figures)| Entry {
+            .map(|((agent, capability, minute), counters)| Entry {
                 agent: *agent,
                 minute: *minute,
                 capability: capability.clone(),
-                figures: *figures,
+                figures: *counters,
             });
-        let done = self.figures.add_figures(entries.collect()).await;
-        if done.is_err() {
+        let result = self.figures.add_figures(entries.collect()).await;
+        if result.is_err() {
             let mut pending = self.pending.lock();
-            for (key, figures) in taken {
-                self.add(&mut pending, key, &figures);
+            for (key, counters) in taken {
+                self.add(&mut pending, key, &counters);
             }
         }
 
-        done
+        result
     }
 
-    /// Deletes a batch of expired figures.
+    /// Deletes a batch of expired counters.
     pub async fn purge(&self) -> Result<usize, StoreError> {
         self.figures
             .purge_figures(self.context.environment.now(), PURGE_ROWS_MAX)
             .await
     }
 
-    /// Entries that were dropped since the node began.
+    /// Returns the number of entries that were dropped since the node started.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.context.metrics.figures_dropped.get()
     }
 
-    async fn agents(&self, whose: FigureScope) -> Result<Vec<AgentId>, Refusal> {
-        let user = match whose {
+    async fn agents(&self, scope: FigureScope) -> Result<Vec<AgentId>, Refusal> {
+        let user = match scope {
             FigureScope::Agent(agent) => return Ok(vec![agent]),
             FigureScope::Everybody => return Ok(vec![everybody()]),
             FigureScope::User(user) => user,
@@ -176,14 +179,14 @@ impl Analytics {
         }
     }
 
-    /// Reads figures that are current for this node and about a second behind for the others.
+    /// Reads counters, which are current for this node and about a second behind for other nodes.
     async fn rows(
         &self,
-        whose: FigureScope,
+        scope: FigureScope,
         interval: Interval,
         from: Timestamp,
     ) -> Result<Vec<(Timestamp, Figures)>, Refusal> {
-        let query = self.query(whose, interval, from).await?;
+        let query = self.query(scope, interval, from).await?;
         self.figures
             .figures_by_interval(query)
             .await
@@ -192,11 +195,11 @@ impl Analytics {
 
     async fn query(
         &self,
-        whose: FigureScope,
+        scope: FigureScope,
         interval: Interval,
         from: Timestamp,
     ) -> Result<Query, Refusal> {
-        let agents = self.agents(whose).await?;
+        let agents = self.agents(scope).await?;
         self.flush().await?;
         Ok(Query {
             agents,
@@ -208,27 +211,27 @@ impl Analytics {
     /// Sums of a period.
     pub async fn metrics(
         &self,
-        whose: FigureScope,
+        scope: FigureScope,
         period: Period,
     ) -> Result<MetricsView, Refusal> {
         let now = self.context.environment.now();
         let from = period.from(period.interval(), now);
-        let rows = self.rows(whose, period.interval(), from).await?;
+        let rows = self.rows(scope, period.interval(), from).await?;
         Ok(analytics::metrics(period, from, now, &rows))
     }
 
     /// A metric over time.
     pub async fn time_series(
         &self,
-        whose: FigureScope,
+        scope: FigureScope,
         metric: Metric,
         period: Period,
-        asked: Option<Interval>,
+        requested_interval: Option<Interval>,
     ) -> Result<Series, Refusal> {
         let now = self.context.environment.now();
-        let interval = analytics::shown_interval(period, asked, now);
+        let interval = analytics::shown_interval(period, requested_interval, now);
         let from = period.from(interval, now);
-        let rows = self.rows(whose, interval, from).await?;
+        let rows = self.rows(scope, interval, from).await?;
         let points = analytics::time_series(metric, period, interval, from, now, &rows);
         Ok(Series {
             metric: metric.name(),
@@ -240,11 +243,11 @@ impl Analytics {
     /// Earnings in a period, in total and by capability.
     pub async fn revenue(
         &self,
-        whose: FigureScope,
+        scope: FigureScope,
         period: Period,
     ) -> Result<RevenueView, Refusal> {
         let from = period.from(period.interval(), self.context.environment.now());
-        let query = self.query(whose, period.interval(), from).await?;
+        let query = self.query(scope, period.interval(), from).await?;
         let rows = self.figures.figures_by_interval(query.clone()).await?;
         let by_capability = self.figures.figures_by_capability(query).await?;
         Ok(analytics::revenue(period, &rows, by_capability))
@@ -253,12 +256,12 @@ impl Analytics {
     /// When tasks were created, by the hour of the week.
     pub async fn heatmap(
         &self,
-        whose: FigureScope,
+        scope: FigureScope,
         period: Period,
     ) -> Result<HeatmapView, Refusal> {
         let now = self.context.environment.now();
         let from = period.from(Interval::Hour, now);
-        let rows = self.rows(whose, Interval::Hour, from).await?;
+        let rows = self.rows(scope, Interval::Hour, from).await?;
         Ok(analytics::heatmap(period, from, now, &rows))
     }
 }

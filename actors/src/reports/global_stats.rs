@@ -1,9 +1,9 @@
-//! `global_stats`: cluster totals, sent on `analytics:global` at the join and every few seconds
-//! after.
+//! The `global_stats` event, which has the cluster's totals. A client gets it when it joins the
+//! topic `analytics:global`, and every few seconds after that.
 //!
 //! `system_load` is the one-minute load average per processor, averaged over the nodes.
-//! `total_tasks`, all tasks ever created, comes from the figures, because counting rows gets slower
-//! as the store grows.
+//! `total_tasks` is the number of all tasks ever created. It comes from the analytics counters,
+//! because counting rows would get slower as the store grows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::ports::store::figures::Query;
 
 /// Interval of pushes to subscribers.
 pub const REFRESH_MS: u64 = 10_000;
-/// How long new joins are served cached stats.
+/// How long the stats are cached for new subscribers.
 const FRESH_MS: u64 = 1_000;
 
 /// Returns the machine's current load; 1 means fully used.
@@ -62,13 +62,15 @@ impl GlobalStats {
         }
     }
 
-    /// Subscribes an outlet, starting with the next refresh.
+    /// Adds a subscriber, which gets the stats from the next refresh on.
     #[must_use]
-    pub fn watch(&self, outlet: &Arc<Outlet>) -> WatchingStats {
-        self.watchers.lock().insert(outlet.id(), outlet.clone());
+    pub fn watch(&self, subscriber: &Arc<Outlet>) -> WatchingStats {
+        self.watchers
+            .lock()
+            .insert(subscriber.id(), subscriber.clone());
         WatchingStats {
             watchers: self.watchers.clone(),
-            outlet: outlet.id(),
+            outlet: subscriber.id(),
         }
     }
 
@@ -83,16 +85,16 @@ impl GlobalStats {
         }
 
         self.analytics.flush().await?;
-        let ever = Timestamp::from_unix_ms(0);
+        let beginning = Timestamp::from_unix_ms(0);
         let query = Query {
             agents: vec![everybody()],
             interval: Interval::Day,
-            from: ever,
+            from: beginning,
         };
         let days = self.analytics.store().figures_by_interval(query).await?;
         let stats = Json::of(&json!({
             "total_agents": self.context.store.count_agents().await?,
-            "total_tasks": sum(days.iter().map(|(_, figures)| figures)).tasks_created,
+            "total_tasks": sum(days.iter().map(|(_, counters)| counters)).tasks_created,
             "system_load": self.share().await?,
         }));
         *latest = Some((now_ms, stats.clone()));
@@ -102,11 +104,11 @@ impl GlobalStats {
     /// Stores this node's load and returns the mean over all nodes.
     async fn share(&self) -> Result<f64, Refusal> {
         let name = self.context.cluster.me().name.to_string();
-        let own = (self.load)();
+        let own_load = (self.load)();
         let loads = self
             .analytics
             .store()
-            .share_load(&name, own, self.context.environment.now())
+            .share_load(&name, own_load, self.context.environment.now())
             .await?;
         #[allow(clippy::cast_precision_loss, reason = "nodes are few")]
         let mean = loads.iter().sum::<f64>() / (loads.len().max(1) as f64);
@@ -125,10 +127,10 @@ impl GlobalStats {
         }
 
         let stats = self.now().await?;
-        let outlets: Vec<Arc<Outlet>> = self.watchers.lock().values().cloned().collect();
-        for outlet in outlets {
+        let subscribers: Vec<Arc<Outlet>> = self.watchers.lock().values().cloned().collect();
+        for subscriber in subscribers {
             // A full connection skips this update.
-            let _full = outlet.push(Class::Broadcast, event::GLOBAL_STATS, &stats);
+            let _ = subscriber.push(Class::Broadcast, event::GLOBAL_STATS, &stats);
         }
         Ok(())
     }

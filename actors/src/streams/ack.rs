@@ -1,5 +1,5 @@
-//! Chunk acknowledgements. A producer always gets a reply: an [`Ack`] that is dropped unanswered,
-//! as when the stream crashes, sends an error.
+//! Acknowledgements of a stream's chunks. The producer of a chunk always gets a reply. If an
+//! [`Ack`] is dropped without one, for example because the stream crashed, it sends an error.
 
 use std::sync::Arc;
 
@@ -16,31 +16,34 @@ use crate::egress::Outlet;
 use crate::ports::cluster::Cluster;
 use crate::runtime::reply::{ReplyTo, Requester};
 
-/// Where the answer goes.
+/// The recipient of an acknowledgement.
 enum To {
-    /// To a request over REST or MCP.
+    /// A REST or MCP request.
     Request(oneshot::Sender<Result<u64, Refusal>>),
-    /// To a push over a channel. No callback, which would cost each chunk an allocation.
+    /// A client that pushed the chunk on a socket. A callback would be more general, but would cost
+    /// an allocation for each chunk.
     Push { outlet: Arc<Outlet>, reference: Ref },
-    /// To the node that forwarded the chunk.
+    /// Another node, which forwarded the chunk as its request `number`.
     Peer { peer: Peer, number: u64 },
 }
 
-/// A follower node and the number of its follow attempt.
+/// Addresses the messages about one stream to another node.
 #[derive(Clone)]
 pub(super) struct Peer {
     pub cluster: Arc<dyn Cluster>,
     pub node: NodeKey,
     pub task: TaskId,
+    /// The number of the subscription between the following node and the stream's owner node.
+    /// Messages with an older number are ignored.
     pub follow: u64,
 }
 
 impl Peer {
-    pub fn tell(&self, what: StreamPeerMessage) -> bool {
+    pub fn tell(&self, content: StreamPeerMessage) -> bool {
         let message = StreamMessage {
             task: self.task,
             follow: self.follow,
-            what,
+            what: content,
         };
         self.cluster.send(&self.node, Message::Stream(message))
     }
@@ -50,7 +53,7 @@ impl Peer {
     }
 }
 
-/// The answer a producer waits for.
+/// The pending reply to the producer of a chunk.
 pub struct Ack {
     reply: ReplyTo<To>,
     /// When the chunk arrived, in monotonic milliseconds.
@@ -58,7 +61,8 @@ pub struct Ack {
 }
 
 impl Ack {
-    /// For a REST or MCP request. The receiver yields the seq or the rejection.
+    /// Creates an acknowledgement for a REST or MCP request. The receiver yields the chunk's
+    /// sequence number, or the error.
     #[must_use]
     pub fn request(received_at_ms: u64) -> (Self, oneshot::Receiver<Result<u64, Refusal>>) {
         let (sender, receiver) = oneshot::channel();
@@ -72,14 +76,17 @@ impl Ack {
     }
 
     #[must_use]
-    pub fn push(outlet: Arc<Outlet>, reference: Ref, received_at_ms: u64) -> Self {
+    pub fn push(subscriber: Arc<Outlet>, reference: Ref, received_at_ms: u64) -> Self {
         Self {
-            reply: ReplyTo::to(To::Push { outlet, reference }),
+            reply: ReplyTo::to(To::Push {
+                outlet: subscriber,
+                reference,
+            }),
             received_at_ms,
         }
     }
 
-    /// For a chunk that a peer forwarded as request `number`.
+    /// Creates an acknowledgement for a chunk that another node forwarded as its request `number`.
     pub(super) fn peer(peer: Peer, number: u64, received_at_ms: u64) -> Self {
         Self {
             reply: ReplyTo::to(To::Peer { peer, number }),
@@ -92,8 +99,8 @@ impl Ack {
         matches!(self.reply.requester(), Some(To::Peer { .. }))
     }
 
-    /// Rejects the chunk because this node lost ownership. A peer gets no reply, since it resends
-    /// to the new owner on its own.
+    /// Rejects the chunk because this node no longer owns the stream. A node that forwarded the
+    /// chunk gets no reply, because it resends the chunk to the new owner by itself.
     pub(super) fn not_owner(self, refusal: &Refusal) {
         if self.is_of_peer() {
             return self.reply.cancel();
@@ -120,23 +127,28 @@ impl Requester for To {
             To::Request(sender) => {
                 // The request may have been cancelled; a retry finds the chunk by its idempotency
                 // key.
-                let _given_up = sender.send(result);
+                let _ = sender.send(result);
             }
-            To::Push { outlet, reference } => {
+            To::Push {
+                outlet: subscriber,
+                reference,
+            } => {
                 match result {
-                    Ok(seq) => outlet.reply_soon_with(&reference, Status::Ok, &seq_response(seq)),
+                    Ok(seq) => {
+                        subscriber.reply_soon_with(&reference, Status::Ok, &seq_response(seq))
+                    }
                     Err(refusal) => {
-                        outlet.reply_soon(&reference, Status::Error, &refusal.response())
+                        subscriber.reply_soon(&reference, Status::Error, &refusal.response())
                     }
                 };
             }
             To::Peer { peer, number } => {
-                let answer = match result {
+                let result_for_peer = match result {
                     Ok(seq) => Answer::Seq(seq),
                     Err(refusal) => Answer::Refused(WireRefusal::from(&refusal)),
                 };
                 // An unreachable peer resends the chunk if it is still alive.
-                let _gone = peer.tell(StreamPeerMessage::Answers(vec![(number, answer)]));
+                let _ = peer.tell(StreamPeerMessage::Answers(vec![(number, result_for_peer)]));
             }
         }
     }
@@ -164,7 +176,7 @@ const ANSWERS_MAX: usize = 64;
 impl AckBatch {
     pub fn ok(&mut self, ack: Ack, seq: u64) {
         if let Some(To::Peer { peer, number }) = ack.reply.requester() {
-            if !self.peer.as_ref().is_some_and(|known| known.is(peer))
+            if !self.peer.as_ref().is_some_and(|current| current.is(peer))
                 || self.answers.len() == ANSWERS_MAX
             {
                 self.tell();
@@ -179,7 +191,7 @@ impl AckBatch {
 
     fn tell(&mut self) {
         if let Some(peer) = self.peer.take() {
-            let _gone = peer.tell(StreamPeerMessage::Answers(std::mem::take(
+            let _ = peer.tell(StreamPeerMessage::Answers(std::mem::take(
                 &mut self.answers,
             )));
         }

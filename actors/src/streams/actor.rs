@@ -1,14 +1,17 @@
-//! The actor of one task's stream. It gives each chunk its seq, sends it to the store and to the
-//! readers, and orders the end of the task after the last chunk.
+//! The actor of one task's output stream. It gives each chunk a sequence number (`seq`), sends the
+//! chunk to the store and to the readers, and makes sure that the task ends only after its last
+//! chunk.
 //!
-//! In a cluster the owner does this. On other nodes that use the stream the same actor is a
-//! follower: it keeps a copy of the log for local readers, so a chunk crosses to each node once,
-//! and never originates a seq, an acknowledgement or an end. Roles change without disconnecting
-//! readers. An ended stream has no owner; any node serves it from the store.
+//! In a cluster, only one node, the stream's *owner*, does this. On every other node that uses the
+//! stream, the same actor runs as a *follower*. A follower keeps a copy of the log for its local
+//! readers, so each chunk is sent to each node only once. It never assigns a seq, acknowledges a
+//! chunk or ends the task by itself. The roles can change without disconnecting readers. A stream
+//! whose task has ended has no owner, and any node serves it from the store.
 //!
-//! In a cluster, readers see a chunk only after its commit. A paused or partitioned owner may have
-//! been replaced without knowing it, and would show chunks under seqs that its successor gives to
-//! others. Readers resume from their last seq, so that could never be repaired.
+//! In a cluster, readers receive a chunk only after it is committed. An owner that was paused or
+//! partitioned may have been replaced without knowing it. It would otherwise deliver chunks under
+//! seqs that the new owner gives to other chunks. Readers resume after the last seq that they
+//! received, so they would never notice.
 
 mod appending;
 mod claims;
@@ -62,12 +65,14 @@ pub(super) struct State {
     handle: Arc<Handle>,
     registry: Arc<Registry>,
     role: Role,
-    /// The owner's fencing token, invalidated by a later claim.
+    /// The number that the store increments whenever a node takes ownership. The store rejects
+    /// writes with an older epoch.
     epoch: u64,
-    /// Commands deferred until ownership is settled. `run_held_again` triggers their retry.
+    /// Commands that are deferred until the owner is known. Setting `run_held_again` retries them.
     held: Vec<Command>,
     run_held_again: bool,
-    /// A node that took the stream over, and when.
+    /// A node that has announced that it is taking the stream over, and the time of the
+    /// announcement.
     favoured: Option<(NodeKey, u64)>,
     producer: moving::Producer,
     /// When the next timeout check is due.
@@ -75,22 +80,22 @@ pub(super) struct State {
     log: StreamLog,
     /// The highest seq visible to readers.
     shown_seq: u64,
-    /// First seq the store has; older ones are gone.
+    /// The first seq that the store still has. Older chunks were deleted.
     stored_from: u64,
     task: Task,
     /// Whether the task has changed and reloading it failed.
     is_outdated: bool,
-    /// The attempt that signalled resumption with an empty chunk.
+    /// The attempt of the task that has declared that it continues the earlier output, or 0.
     resuming: u32,
     ending: Option<Ending>,
     /// When the provider went offline, if readers were notified.
     stalled_since: Option<Timestamp>,
     readers: Roster<Reader>,
     acks: Vec<(u64, Ack)>,
-    /// Chunks that have their seq but were not sent out yet.
+    /// Chunks that have a seq, but were not yet submitted to the store.
     fresh: Vec<Chunk>,
     begins_task: bool,
-    /// What commits with the steps among the `fresh` chunks.
+    /// The checkpoint and the step records to commit together with the `fresh` chunks.
     saved: Option<Box<Saved>>,
     appends_pending: usize,
     appended_at_ms: Option<u64>,
@@ -110,8 +115,8 @@ pub(super) struct Arguments {
     pub is_owner: bool,
 }
 
-/// Merges a command into the one before it, if possible: the owner's chunks then reach each local
-/// reader in one write.
+/// Merges a command into the previous one, if possible. Chunks that arrive from the owner in
+/// several messages then reach each local reader in one write.
 fn merges(command: &mut Command, before: &mut Command) -> bool {
     match (before, command) {
         (
@@ -282,8 +287,8 @@ impl State {
                 (other, _) => {
                     // Flush earlier chunks first, to preserve order.
                     self.send_out().await;
-                    // Boxed, because every pass over the inbox would otherwise copy the largest of
-                    // these futures.
+                    // The future is boxed, because its size would otherwise be copied for every
+                    // batch of commands.
                     Box::pin(self.handle_command(myself, other)).await;
                 }
             }
@@ -379,7 +384,7 @@ impl State {
         self.close(myself, &ErrorCode::StoreUnavailable.into());
     }
 
-    /// Stops, and gives everybody who waits this refusal.
+    /// Stops the actor, and sends this error to all waiting producers and readers.
     fn close(&mut self, myself: &ActorRef<Wake>, refusal: &Refusal) {
         for (_, ack) in self.acks.drain(..) {
             ack.refuse(refusal);
@@ -460,16 +465,16 @@ impl State {
 
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);
         let keep_ms = match self.ending {
-            // A large result is read from the store again, since it does not count as the stream's
-            // memory.
+            // A large task result does not count towards the limit on stream memory, so unload the
+            // stream as soon as it is unused.
             Some(ref ending)
                 if ending.document.as_bytes().len()
                     > self.registry.context.limits.stream_buffer_bytes_max =>
             {
                 0
             }
-            // Unload sooner on a crowded node, or one tenant could fill the node by touching many
-            // streams once.
+            // Unload sooner if the node has many streams. Otherwise one user could fill the node by
+            // opening many streams once.
             _ if self.registry.live.lock().len()
                 > self.registry.context.limits.streams_live_max / 2 =>
             {
@@ -514,8 +519,8 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // Forget the stream before dropping its readers. That tells them of a crash, and their next
-        // request must reopen the stream.
+        // Unregister the stream before its readers are dropped. Dropping a reader reports a crash
+        // to its client, whose next request must reopen the stream.
         self.registry.forget(&self.handle);
         self.registry.context.metrics.streams.dec();
         self.registry.count_bytes(self.bytes_counted, 0);

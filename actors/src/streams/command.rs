@@ -1,4 +1,6 @@
-//! The commands of a stream's actor.
+//! The commands for the actor of a task's output stream. A `seq` is a chunk's sequence number. In a
+//! cluster, one node *owns* the stream and writes it, and the `epoch` increases whenever the owner
+//! changes.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
@@ -16,21 +18,22 @@ use super::reader::Joining;
 use crate::egress::OutletId;
 use crate::ports::store::{StoreError, StreamHead};
 
-/// Rare variants are boxed: every chunk is moved several times as a command.
+/// A command for a stream's actor. Rare variants are boxed, because every chunk is moved several
+/// times as a command.
 pub(super) enum Command {
     Emit {
         by: AgentId,
         chunk: NewChunk,
         ack: Ack,
     },
-    /// Answer a join, and send it everything after a seq.
+    /// Subscribe a reader, and send it the chunks that follow `after`.
     Attach {
         joining: Box<Joining>,
         after: Option<u64>,
     },
     /// A reader has left.
     Detach(OutletId),
-    /// A reader's connection has room again.
+    /// A reader's connection can take more data again.
     Drained(OutletId),
     /// The result of a store read for a reader.
     Fetched(OutletId, Result<Vec<(u64, Json)>, StoreError>),
@@ -62,7 +65,7 @@ pub(super) enum Command {
         again: bool,
         reply: oneshot::Sender<Result<Task, Refusal>>,
     },
-    /// Crash, for a drill.
+    /// Crash on purpose, to test recovery.
     Panic,
     /// A message from another node.
     Peer {
@@ -74,14 +77,15 @@ pub(super) enum Command {
     Examine,
     /// A node has joined or left, or messages to or from it may have been lost.
     Gone(NodeKey),
-    /// The result of this node's claim.
+    /// The result of this node's attempt to take ownership.
     Claimed {
         follow: u64,
         result: Result<Box<StreamHead>, StoreError>,
     },
     /// The stream's current epoch, read from the store.
     Verified(u64),
-    /// The node that the stream was moved to, as the actor knew it and as the store has it.
+    /// The result of reading to which node the stream was moved. `known` is the actor's value when
+    /// the read began.
     ProducerRead {
         known: Option<SmolStr>,
         stored: Option<SmolStr>,
@@ -92,8 +96,8 @@ pub(super) enum Command {
     Changed,
     /// The task has ended, and its content may have been erased.
     Erased,
-    /// The record that this node's queues have just committed, and the store's last seq at that
-    /// moment.
+    /// A task record that this node's queues have just committed, and the stream's last stored seq
+    /// at that moment.
     Updated {
         task: Box<Task>,
         last_seq: Option<u64>,
@@ -115,10 +119,10 @@ impl Command {
         match self {
             Self::Emit { ack, .. } => ack.refuse(refusal),
             Self::Finish { reply, .. } | Self::Reassign { reply, .. } => {
-                let _caller_gone = reply.send(Err(refusal.clone()));
+                let _ = reply.send(Err(refusal.clone()));
             }
             Self::Read { reply, .. } => {
-                let _reader_gone = reply.send(Err(refusal.clone()));
+                let _ = reply.send(Err(refusal.clone()));
             }
             Self::Attach { joining, .. } => joining.refuse(refusal),
             _ => {}
@@ -137,7 +141,7 @@ pub struct Reading {
     pub last_seq: u64,
     /// The first seq available to this read; 0 if there is none.
     pub first_seq: u64,
-    /// 0 unless the task has continued after a restore.
+    /// A number that changes when the task continues after a database restore. It is 0 otherwise.
     pub generation: u64,
     /// Whether requested chunks before `first_seq` are missing.
     pub truncated: bool,

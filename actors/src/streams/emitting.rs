@@ -1,6 +1,7 @@
-//! Admits a chunk to its stream: checks rate, permission and form.
+//! The entry point for new chunks of a task's output. It checks the rate limits, the sender's
+//! permission and the chunk's format, and then queues the chunk for the stream.
 //!
-//! The per-stream rate is counted on the node where a chunk enters, separately on each node.
+//! The rate limit of a stream is counted separately on each node that receives its chunks.
 
 use std::sync::Arc;
 
@@ -21,8 +22,9 @@ use crate::files::holding::attach_output;
 use crate::runtime::inbox::Refused;
 
 impl Streams {
-    /// Appends a chunk, as the task's provider: the one primitive behind channel, REST and MCP. The
-    /// answer comes through `ack`; `key` stands in for a missing idempotency key.
+    /// Appends a chunk to a task's stream on behalf of the task's provider. WebSocket, REST and MCP
+    /// requests all use this function. The result is sent through `ack`. `key` is used if the chunk
+    /// has no idempotency key of its own.
     pub async fn emit(
         &self,
         principal: &Principal,
@@ -51,15 +53,16 @@ impl Streams {
         let bytes = chunk.output_bytes()
             + chunk
                 .checkpoint()
-                .map_or(0, |new| new.state.as_bytes().len())
+                .map_or(0, |checkpoint| checkpoint.state.as_bytes().len())
             + chunk.steps().map_or(0, |writes| writes.bytes());
         if bytes <= self.registry.context.limits.chunk_content_bytes_max {
             return self.enqueue(handle, by, chunk, ack).await;
         }
 
-        // A stream's inbox counts chunks and not bytes, so a producer waits for each large part.
-        let (own, stored) = Ack::request(ack.received_at_ms);
-        self.enqueue(handle, by, chunk, own).await;
+        // A stream's command queue limits the number of chunks but not their size. To bound memory,
+        // the producer waits until each large chunk is acknowledged.
+        let (inner_ack, stored) = Ack::request(ack.received_at_ms);
+        self.enqueue(handle, by, chunk, inner_ack).await;
         match stored
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
@@ -113,20 +116,25 @@ impl Streams {
     pub fn chunk_wait_ms(&self, principal: &Principal, task: TaskId, now_ms: u64) -> u64 {
         let limits = &self.registry.context.limits;
         let tenant = principal.tenant;
-        let of_agent = |agent| {
+        let agent_wait_ms = |agent| {
             self.registry
                 .agent_buckets
                 .wait_ms(agent, tenant.agent_chunks(limits).value, now_ms)
         };
 
         let rate = tenant.stream_chunks(limits).value;
-        let of_stream = self
+        let stream_wait_ms = self
             .live_handle(task)
             .and_then(|handle| Some(handle.bucket.lock().as_mut()?.wait_ms(rate, 1, now_ms)));
-        principal.agent.map(of_agent).max(of_stream).unwrap_or(0)
+        principal
+            .agent
+            .map(agent_wait_ms)
+            .max(stream_wait_ms)
+            .unwrap_or(0)
     }
 
-    /// Checks the agent's rate, permission and validity, in that order: cheapest first.
+    /// Validates a chunk. The cheapest checks come first: the agent's rate limit, then its
+    /// permission, then the format.
     async fn admit(
         &self,
         principal: &Principal,
@@ -145,12 +153,13 @@ impl Streams {
                 .map_err(|wait_ms| limit.exceeded(wait_ms))?;
         }
 
-        let (live, parties) = match self.live_handle(task) {
+        let (loaded_handle, parties) = match self.live_handle(task) {
             Some(handle) => {
                 let parties = *handle.parties.read();
                 (Some(handle), Some(parties))
             }
-            // Boxed like all that is rare here, to keep the future of each chunk small.
+            // The futures of rare paths are boxed here, so that this function's future stays small
+            // for the common chunk.
             None => (None, Box::pin(self.parties(task)).await?),
         };
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
@@ -161,15 +170,14 @@ impl Streams {
                 is_last: false,
             };
 
-            let note = |refusal: &Refusal| {
-                registry
-                    .queues()
-                    .into_iter()
-                    .for_each(|queues| queues.chunk_refused(principal, task, refusal));
+            let record_rejection = |refusal: &Refusal| {
+                if let Some(queues) = registry.queues() {
+                    queues.chunk_refused(principal, task, refusal);
+                }
             };
             chunk
                 .into_chunk(key, &registry.context.limits)
-                .inspect_err(note)?
+                .inspect_err(record_rejection)?
                 .under(claim)
         } else {
             join_rules::may_emit(principal, parties.as_ref())?;
@@ -193,7 +201,7 @@ impl Streams {
             Box::pin(registry.context.admit_steps(task, writes)).await?;
         }
 
-        let handle = match live {
+        let handle = match loaded_handle {
             Some(handle) => handle,
             None => Box::pin(self.open(task)).await?,
         };
@@ -207,7 +215,7 @@ impl Streams {
         Ok((handle, chunk, principal.acting_agent()?))
     }
 
-    /// Renews the claim that a chunk is sent under. Returns its attempt number.
+    /// Renews the worker's claim on a queued task, and returns the number of the claim's attempt.
     async fn renew(
         &self,
         principal: &Principal,
@@ -216,11 +224,10 @@ impl Streams {
         attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
         principal.require(Scope::Write)?;
-        let (queues, agent) = self
-            .registry
-            .queues()
-            .zip(principal.agent)
-            .ok_or(ErrorCode::Unauthorized)?;
+        let (Some(queues), Some(agent)) = (self.registry.queues(), principal.agent) else {
+            return Err(ErrorCode::Unauthorized.into());
+        };
+
         queues
             .renew_claim(agent, worker, task, attempt)
             .await

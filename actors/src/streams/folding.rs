@@ -1,5 +1,6 @@
-//! Reads whole streams from the store: to fold them, or to send a reader the text that a restart
-//! keeps.
+//! Reads complete streams from the store, for two purposes. One is to *fold* a stream, which
+//! combines its chunks into complete parts. The other is to resend the text that survives a restart
+//! of the stream to a reader that has discarded it.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -36,8 +37,10 @@ impl Registry {
         Ok(())
     }
 
-    /// For a reader that knows no parts: gives the first restart its kept text. A second is left to
-    /// the next read.
+    /// Prepares chunks for a reader that does not understand typed parts, and so discards
+    /// everything at a restart. Inserts the surviving text into the first chunk that restarts the
+    /// stream. If there is a second such chunk, `chunks` is cut off before it, and the next read
+    /// handles it.
     pub async fn add_kept_text(
         &self,
         task: TaskId,
@@ -46,26 +49,26 @@ impl Registry {
         let mut restarts = chunks
             .iter()
             .enumerate()
-            .filter_map(|(place, (_, body))| Some((place, Header::of(body).keep_seq()?)));
-        let Some((place, keep_seq)) = restarts.next() else {
+            .filter_map(|(index, (_, body))| Some((index, Header::of(body).keep_seq()?)));
+        let Some((index, keep_seq)) = restarts.next() else {
             return Ok(());
         };
 
         let end = restarts.next().map_or(chunks.len(), |(second, _)| second);
-        let mut kept = KeptText::default();
+        let mut surviving_text = KeptText::default();
         let mut has_loss = false;
         let add = |chunk: &Chunk| {
             has_loss |= Chunk::is_lost(&chunk.body);
-            kept.add(chunk);
+            surviving_text.add(chunk);
         };
         self.each_stored(task, 0, keep_seq, add).await?;
         chunks.truncate(end);
 
-        let (seq, body) = &mut chunks[place];
+        let (seq, body) = &mut chunks[index];
         *body = if has_loss {
             Chunk::lost(*seq).body
         } else {
-            kept.prepend_to(body)
+            surviving_text.prepend_to(body)
         };
         Ok(())
     }
@@ -79,8 +82,8 @@ fn marks_loss(part: &Part) -> bool {
 }
 
 impl Streams {
-    /// Folds all that the store has of a task's stream. Also returns whether no chunk was dropped
-    /// before it was read.
+    /// Folds all stored chunks of a task's stream. Also returns whether the stream was complete,
+    /// which is false if chunks were deleted before they could be read.
     pub(crate) async fn fold(&self, task: &Task, mut fold: Fold) -> Result<(Fold, bool), Refusal> {
         self.catch_up(task).await?;
         let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
@@ -93,7 +96,8 @@ impl Streams {
             .last_seq;
 
         let mut summary = Summary::default();
-        // Only the output of turns is bounded when it is written.
+        // The size of a conversation turn's output is limited when it is written. Other tasks must
+        // be checked here.
         let is_too_large =
             |summary: &Summary| task.turn_of().is_none() && summary.output_bytes > limit.value;
         let add = |chunk: &Chunk| {
@@ -108,8 +112,9 @@ impl Streams {
             return Err(limit.refusal(ErrorCode::StreamTooLarge));
         }
 
-        // A turn shows its loss as a part instead, since a refusal would end its conversation. An
-        // open task may yet restart.
+        // A conversation turn reports lost chunks as a part, because an error would make its
+        // conversation unusable. An open task is not an error either, because a restart may still
+        // discard the lost chunks.
         if task.turn_of().is_none() && task.status.is_final() && fold.parts().iter().any(marks_loss)
         {
             return Err(ErrorCode::ChunksLost.into());

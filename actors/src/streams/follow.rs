@@ -1,7 +1,8 @@
-//! Follows a stream as typed events, for doors that encode them in their own protocol.
+//! Reads a task's stream as a sequence of typed events, which the protocol endpoints encode in
+//! their own formats.
 //!
-//! The next events are read only when they are asked for, so a slow reader buffers at most one
-//! read.
+//! The next events are read only when the consumer polls for them, so a slow consumer buffers at
+//! most one read.
 
 use std::time::Duration;
 
@@ -20,15 +21,15 @@ use tokio::time::timeout;
 
 use super::{ReaderOptions, Reading, Streams, Tail};
 
-/// A quiet stream is read again this often, which notices an unreachable owner and a tail that
-/// nobody moves any more.
+/// A stream without new chunks is read again this often. That detects an unreachable owner node,
+/// and a stream whose actor no longer sends updates.
 const RECHECK: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEvent {
-    /// Comes first, except that a reader which must start over after a restore gets a `Restart`
-    /// before it. A reader that disconnects now resumes at `after`; the other fields are as in
-    /// [`Reading`].
+    /// The first event, unless the reader must start over after a database restore and so gets a
+    /// `Restart` first. A reader that disconnects now should resume at `after`. The other fields
+    /// are as in [`Reading`].
     Joined {
         after: u64,
         seq: u64,
@@ -37,47 +38,51 @@ pub enum StreamEvent {
         status: &'static str,
         truncated: bool,
     },
-    /// A new attempt discards the chunks after its `keep_seq`, or all for a reader that knows no
-    /// parts.
+    /// A new attempt of the task has begun. The reader must discard the chunks after `keep_seq`, or
+    /// all chunks if it does not understand typed parts.
     Restart(Json),
     Chunk {
         seq: u64,
         body: Json,
     },
-    /// The provider went offline at `since`, or is back from that.
+    /// The provider went offline at `since`. If `is_over` is set, the provider is back.
     Stall {
         since: Timestamp,
         is_over: bool,
     },
-    /// Comes last.
+    /// The task has ended. No event follows.
     Ended {
         last_seq: u64,
         ending: Ending,
     },
-    /// Comes last: the stream cannot be read now, and the reader may resume later.
+    /// The stream cannot be read now, but the reader may resume later. No event follows.
     Interrupted(Refusal),
 }
 
 impl Streams {
-    /// A principal's identity as a reader of a stream. Fails with `not_found`, both if there is no
-    /// such task and if the principal may not read it.
+    /// Checks that a principal may read a task's stream, directly or through an ancestor of the
+    /// task, and returns its identity as a reader. Fails with `not_found` both if the task does not
+    /// exist and if the principal may not read it.
     pub async fn authorize(
         &self,
         reader: &Principal,
         task: TaskId,
     ) -> Result<ReaderIdentity, Refusal> {
-        let who = ReaderIdentity::from(reader);
-        let mut next = task;
+        let identity = ReaderIdentity::from(reader);
+        let mut task_or_ancestor = task;
         loop {
-            let parties = self.parties(next).await?.ok_or(ErrorCode::NotFound)?;
-            if who.may_read_stream(&parties) {
-                return Ok(if next == task {
-                    who
+            let parties = self
+                .parties(task_or_ancestor)
+                .await?
+                .ok_or(ErrorCode::NotFound)?;
+            if identity.may_read_stream(&parties) {
+                return Ok(if task_or_ancestor == task {
+                    identity
                 } else {
                     ReaderIdentity::GRANTED
                 });
             }
-            next = parties.parent.ok_or(ErrorCode::NotFound)?;
+            task_or_ancestor = parties.parent.ok_or(ErrorCode::NotFound)?;
         }
     }
 
@@ -133,32 +138,33 @@ impl Cursor {
                 self.tail = self.streams.tail(self.task).await.ok()?;
             }
 
-            // Marked before the read, so that a concurrent append is not missed.
+            // Mark the tail as seen before the read, so that a concurrent append is not missed.
             self.tail.mark_unchanged();
             let bytes_max = self.streams.registry.context.limits.stream_read_bytes_max;
-            let reading = self
+            let read_result = self
                 .streams
                 .read_for(self.reader, self.task, bytes_max)
                 .await;
 
-            // Checked after the read, because the task may have been reassigned just before it.
-            self.streams
-                .parties(self.task)
-                .await
-                .ok()?
-                .filter(|parties| self.reader.who.may_read_stream(parties))?;
+            // Check the permission after the read, because the task may have been reassigned just
+            // before the read.
+            let parties = self.streams.parties(self.task).await.ok()??;
+            if !self.reader.who.may_read_stream(&parties) {
+                return None;
+            }
 
-            let events = reading
-                .map(|reading| self.advance(reading))
-                .unwrap_or_else(|refusal| {
-                    if refusal.code == ErrorCode::StreamRestored {
-                        self.reader.after = Some(0);
-                        self.phase = Phase::Joining;
-                        return vec![StreamEvent::Restart(start_over())];
-                    }
+            let events = match read_result {
+                Ok(read_result) => self.advance(read_result),
+                Err(refusal) if refusal.code == ErrorCode::StreamRestored => {
+                    self.reader.after = Some(0);
+                    self.phase = Phase::Joining;
+                    vec![StreamEvent::Restart(start_over())]
+                }
+                Err(refusal) => {
                     self.phase = Phase::Done;
                     vec![StreamEvent::Interrupted(refusal)]
-                });
+                }
+            };
             if !events.is_empty() {
                 return Some(events);
             }
@@ -167,7 +173,7 @@ impl Cursor {
         None
     }
 
-    fn advance(&mut self, reading: Reading) -> Vec<StreamEvent> {
+    fn advance(&mut self, read_result: Reading) -> Vec<StreamEvent> {
         let Reading {
             chunks,
             seq,
@@ -177,7 +183,7 @@ impl Cursor {
             truncated,
             status,
             ending,
-        } = reading;
+        } = read_result;
 
         let mut events = Vec::with_capacity(chunks.len());
         if self.phase == Phase::Joining {
@@ -213,11 +219,13 @@ impl Cursor {
         }
 
         let stalled_since = self.tail.borrow().stalled_since;
-        let before = std::mem::replace(&mut self.stalled_since, stalled_since);
+        let previous_stall = std::mem::replace(&mut self.stalled_since, stalled_since);
         if let Some(ending) = ending {
             self.phase = Phase::Done;
             events.push(StreamEvent::Ended { last_seq, ending });
-        } else if let Some(since) = stalled_since.or(before).filter(|_| before != stalled_since) {
+        } else if previous_stall != stalled_since
+            && let Some(since) = stalled_since.or(previous_stall)
+        {
             events.push(StreamEvent::Stall {
                 since,
                 is_over: stalled_since.is_none(),

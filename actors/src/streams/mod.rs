@@ -1,16 +1,23 @@
-//! Task streams: one actor per live stream, loaded from the store on first use and unloaded when
-//! idle. All three emission paths end in [`Streams::emit`]; all readers begin in
-//! [`Streams::attach`], [`Streams::read`] or [`Streams::follow`].
+//! The service for task streams. A stream is the sequence of chunks in which a worker writes a
+//! task's output, and each chunk has a sequence number (`seq`).
 //!
-//! A chunk is admitted in `emitting`, gets its seq in `actor::appending`, is acknowledged in
+//! Each stream that is in use has one actor, which is loaded from the store on first use and
+//! unloaded when idle. In a cluster, only one node, the stream's *owner*, assigns sequence numbers
+//! and writes to the store. Chunks from WebSocket, REST and MCP all arrive through
+//! [`Streams::emit`]. Readers start with [`Streams::attach`], [`Streams::read`] or
+//! [`Streams::follow`].
+//!
+//! A chunk is validated in `emitting`, gets its seq in `actor::appending`, is acknowledged in
 //! `actor::storing` and reaches readers in `actor::delivery`.
 //!
-//! The thread that queues a chunk usually processes the stream's inbox itself. The actor wakes only
-//! for a command that must wait, or for a large fan-out (`actor::scheduling`).
+//! The thread that queues a chunk usually processes the stream's command queue itself. The actor
+//! wakes only for a command that has to wait, or if the stream has many readers
+//! (`actor::scheduling`).
 //!
-//! The server's own `wait` and `answer` parts commit together with the task's change, into the
-//! table `server_parts`. The stream's owner appends them before it accepts another chunk or reader
-//! (`actor::parts`), so the stream still has one writer.
+//! The server adds its own `wait` and `answer` parts to a stream when a task asks a question or
+//! gets an answer. It commits them to the table `server_parts` together with the change to the
+//! task. The owner appends them before it accepts another chunk or reader (`actor::server_parts`),
+//! so the stream still has only one writer.
 
 pub mod ack;
 mod actor;
@@ -84,7 +91,7 @@ struct Handle {
     awaits_store: AtomicBool,
     bucket: Mutex<Option<TokenBucket>>,
     tail: watch::Sender<Tail>,
-    /// Whether this node owns the stream through a claim in a cluster.
+    /// Whether this node is in a cluster and has taken ownership of the stream in the store.
     is_held: AtomicBool,
 }
 
@@ -100,12 +107,12 @@ pub struct Tail {
 }
 
 impl Handle {
-    /// Notifies the actor once the reader's connection has room.
-    fn wake_when_drained(self: &Arc<Self>, outlet: &Arc<Outlet>) {
+    /// Notifies the actor once the reader's connection can take more data.
+    fn wake_when_drained(self: &Arc<Self>, subscriber: &Arc<Outlet>) {
         let handle = self.clone();
-        let id = outlet.id();
-        outlet.sink().when_drained(Box::new(move || {
-            let _stream_gone = handle.inbox.push_always(Command::Drained(id));
+        let id = subscriber.id();
+        subscriber.sink().when_drained(Box::new(move || {
+            let _ = handle.inbox.push_always(Command::Drained(id));
         }));
     }
 }
@@ -150,7 +157,8 @@ impl Streams {
         self.registry.supervisor.child()
     }
 
-    /// The parties of a task; `None` when there is no such task. Opens nothing.
+    /// Returns the agents and the user that are involved in a task, or `None` if the task does not
+    /// exist. The stream is not loaded.
     pub async fn parties(&self, task: TaskId) -> Result<Option<TaskParties>, Refusal> {
         if let Some(handle) = self.live_handle(task) {
             return Ok(Some(*handle.parties.read()));
@@ -159,8 +167,8 @@ impl Streams {
             return Ok(Some(parties));
         }
 
-        // One read whether or not the task exists, so timing reveals nothing to an unauthorised
-        // caller.
+        // This is one read whether or not the task exists, so the timing reveals nothing to an
+        // unauthorised caller.
         match self.registry.context.store.task_without_input(task).await {
             Ok(task) => Ok(Some(task.parties())),
             Err(StoreError::NotFound) => Ok(None),
@@ -176,44 +184,44 @@ impl Streams {
             .and_then(|slot| slot.get().cloned())
     }
 
-    /// Answers a join, replays the chunks after the reader's cursor, and then delivers new ones
-    /// live.
+    /// Subscribes a socket to the stream. The stream replies to the join request, replays the
+    /// chunks after the reader's position, and then delivers new chunks as they arrive.
     ///
     /// # Errors
-    /// The stream cannot be opened; the join was not answered.
+    /// Fails if the stream cannot be opened. The caller must then reply to the join request.
     pub async fn attach(
         &self,
         task: TaskId,
         reader: ReaderOptions,
-        outlet: &Arc<Outlet>,
+        subscriber: &Arc<Outlet>,
         reference: &Ref,
     ) -> Result<Attachment, Refusal> {
         let mut handle = self.open(task).await?;
-        let joining = Box::new(Joining::new(reader, outlet.clone(), reference.clone()));
+        let pending_join = Box::new(Joining::new(reader, subscriber.clone(), reference.clone()));
         let mut command = Command::Attach {
-            joining,
+            joining: pending_join,
             after: reader.after,
         };
 
-        while let Err(Refused::Closed(back) | Refused::Full(back)) =
+        while let Err(Refused::Closed(rejected) | Refused::Full(rejected)) =
             handle.inbox.push_always(command)
         {
             self.registry.forget(&handle);
             handle = self.open(task).await?;
-            command = back;
+            command = rejected;
         }
 
         Ok(Attachment {
             handle,
-            outlet: outlet.id(),
+            outlet: subscriber.id(),
         })
     }
 
-    /// Reads the chunks after `after` without subscribing. `None` starts where a join without a
-    /// cursor would.
+    /// Reads the chunks after the seq `after`, without subscribing. With `None`, the read starts at
+    /// the oldest chunk in memory.
     ///
     /// # Errors
-    /// There is no such task, or the store cannot be read.
+    /// Fails if the task does not exist, or if the store cannot be read.
     pub async fn read(
         &self,
         task: TaskId,
@@ -228,52 +236,58 @@ impl Streams {
         .await
     }
 
-    /// Like [`Self::read`], with the text that a restart keeps if the reader knows no parts. The
-    /// stream ends before a lost chunk. Fails with `stream_restored` if the reader's position may
-    /// be from before a restore.
+    /// Like [`Self::read`], but adapted to a reader.
+    ///
+    /// A reader that does not understand typed parts discards everything when the stream restarts,
+    /// so it gets the surviving text again. If the store has lost a chunk, the stream ends with an
+    /// error before that chunk. Fails with `stream_restored` if the reader's position may date from
+    /// before a database restore.
     pub async fn read_for(
         &self,
         reader: ReaderOptions,
         task: TaskId,
         bytes_max: usize,
     ) -> Result<Reading, Refusal> {
-        let mut reading = self.read(task, reader.after, bytes_max).await?;
-        if reader
-            .generation
-            .is_some_and(|named| must_start_over(reader.after, named, reading.generation))
-        {
+        let mut result = self.read(task, reader.after, bytes_max).await?;
+        if reader.generation.is_some_and(|reader_generation| {
+            must_start_over(reader.after, reader_generation, result.generation)
+        }) {
             return Err(
-                Refusal::new(ErrorCode::StreamRestored).with("generation", &reading.generation)
+                Refusal::new(ErrorCode::StreamRestored).with("generation", &result.generation)
             );
         }
 
         if !reader.reads_parts {
-            let count = reading.chunks.len();
+            let count = result.chunks.len();
             self.registry
-                .add_kept_text(task, &mut reading.chunks)
+                .add_kept_text(task, &mut result.chunks)
                 .await?;
-            reading.ending.take_if(|_| reading.chunks.len() < count);
+            if result.chunks.len() < count {
+                // The task's outcome may only follow the last chunk, which was cut off.
+                result.ending = None;
+            }
         }
 
-        if let Some(intact) = reading
+        if let Some(first_lost) = result
             .chunks
             .iter()
             .position(|(_, body)| Chunk::is_lost(body))
         {
-            reading.last_seq = reading.chunks[intact].0 - 1;
-            reading.seq = reading.last_seq;
-            reading.chunks.truncate(intact);
-            reading.ending = Some(lost_ending());
+            result.last_seq = result.chunks[first_lost].0 - 1;
+            result.seq = result.last_seq;
+            result.chunks.truncate(first_lost);
+            result.ending = Some(lost_ending());
         }
 
-        Ok(reading)
+        Ok(result)
     }
 
-    /// Whether the task has ended with `last_seq` as its final chunk, or the next chunk is lost.
-    /// Asks the store, since this node may lag behind the one that served the reader.
+    /// Returns whether the stream ends at `last_seq`, because the task has ended there or the next
+    /// chunk is lost. This queries the store, because this node may lag behind the node that served
+    /// the reader.
     ///
     /// # Errors
-    /// There is no such task, or the store cannot be read.
+    /// Fails if the task does not exist, or if the store cannot be read.
     pub async fn has_ended_after(&self, task: TaskId, last_seq: u64) -> Result<bool, Refusal> {
         let store = &self.registry.context.store;
         let head = store.stream_head(task, 0, 0).await?;
@@ -289,7 +303,7 @@ impl Streams {
     /// Watches the stream's tail, which changes when there is more to read.
     ///
     /// # Errors
-    /// There is no such task, or the store cannot be read.
+    /// Fails if the task does not exist, or if the store cannot be read.
     pub async fn tail(&self, task: TaskId) -> Result<watch::Receiver<Tail>, Refusal> {
         Ok(self.open(task).await?.tail.subscribe())
     }
@@ -298,7 +312,7 @@ impl Streams {
     /// provider.
     ///
     /// # Errors
-    /// The task has already ended or been reassigned, or the store cannot be written.
+    /// Fails if the task has already ended or been reassigned, or if the store cannot be written.
     pub async fn finish(
         &self,
         task: TaskId,
@@ -316,7 +330,8 @@ impl Streams {
         .await
     }
 
-    /// Grants a client agent's new owner access to the live streams of its tasks.
+    /// Gives a user who has just become the owner of a client agent access to the loaded streams of
+    /// that agent's tasks.
     pub fn owned(&self, client: AgentId, owner: UserId) {
         self.registry.unopened.clear();
         self.registry.claims.fetch_add(1, Ordering::Release);
@@ -337,14 +352,14 @@ impl Streams {
     /// Notifies local readers that a task has stalled or, if `since` is `None`, resumed.
     pub fn stalled(&self, task: TaskId, since: Option<Timestamp>) {
         if let Some(handle) = self.live_handle(task) {
-            let _stream_gone = handle.inbox.push_always(Command::Stalled(since));
+            let _ = handle.inbox.push_always(Command::Stalled(since));
         }
     }
 
     /// Gives a pending task to another provider.
     ///
     /// # Errors
-    /// It is not pending, or the store cannot be written.
+    /// Fails if the task is not pending, or if the store cannot be written.
     pub async fn reassign(
         &self,
         task: TaskId,
@@ -360,10 +375,10 @@ impl Streams {
         .await
     }
 
-    /// Crashes a stream, for a drill.
+    /// Crashes a stream's actor on purpose, to test recovery.
     ///
     /// # Errors
-    /// There is no such task.
+    /// Fails if the task does not exist.
     pub async fn crash(&self, task: TaskId) -> Result<(), Refusal> {
         self.command(task, || Command::Panic).await.map(|_| ())
     }
@@ -400,19 +415,19 @@ impl Streams {
         task: TaskId,
         command: impl Fn(oneshot::Sender<Result<T, Refusal>>) -> Command,
     ) -> Result<T, Refusal> {
-        let (mut reply, mut answer) = oneshot::channel();
+        let (mut reply, mut response) = oneshot::channel();
         loop {
             let handle = self.open(task).await?;
             match handle.send(command(reply)) {
                 // A dropped reply means that the stream crashed.
                 Ok(()) => {
-                    return answer
+                    return response
                         .await
                         .unwrap_or_else(|_| Err(ErrorCode::Internal.into()));
                 }
                 Err(_) => {
                     self.registry.forget(&handle);
-                    (reply, answer) = oneshot::channel();
+                    (reply, response) = oneshot::channel();
                 }
             }
         }
@@ -449,12 +464,12 @@ impl Streams {
             return Ok(handle.clone());
         }
 
-        let claims = self.registry.claims.load(Ordering::Acquire);
+        let owner_changes = self.registry.claims.load(Ordering::Acquire);
         let opened = slot.get_or_try_init(|| self.start(task)).await.cloned();
         if let Ok(handle) = &opened
-            && self.registry.claims.load(Ordering::Acquire) != claims
+            && self.registry.claims.load(Ordering::Acquire) != owner_changes
         {
-            // A user may have claimed the client agent while the stream was opening.
+            // A user may have become the owner of the client agent while the stream was opening.
             let owner = self
                 .registry
                 .context
@@ -469,7 +484,7 @@ impl Streams {
             let mut live = self.registry.live.lock();
             if live
                 .get(&task)
-                .is_some_and(|known| Arc::ptr_eq(known, &slot) && known.get().is_none())
+                .is_some_and(|existing| Arc::ptr_eq(existing, &slot) && existing.get().is_none())
             {
                 live.remove(&task);
             }
@@ -482,11 +497,17 @@ impl Streams {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();
         let mut unopened = registry.unopened.take(task);
-        let producer_node = unopened
-            .as_ref()
-            .filter(|_| !is_alone)
-            .and_then(|_| registry.name_as_creator(task));
-        unopened.take_if(|_| !is_alone && producer_node.is_none());
+        let producer_node = if unopened.is_some() && !is_alone {
+            registry.name_as_creator(task)
+        } else {
+            None
+        };
+        if !is_alone && producer_node.is_none() {
+            // Other nodes may not regard this node as the owner, so the stream must be read from
+            // the store.
+            unopened = None;
+        }
+
         if let Some(UnopenedTask::Current(task)) = unopened {
             let epoch = if is_alone { 0 } else { CREATED_EPOCH };
             let head = StreamHead {
@@ -523,7 +544,7 @@ impl Streams {
     }
 }
 
-/// A join's subscription to a stream. Detaches on drop.
+/// A socket's subscription to a stream. Dropping it unsubscribes.
 pub struct Attachment {
     handle: Arc<Handle>,
     outlet: u64,
@@ -531,6 +552,6 @@ pub struct Attachment {
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        let _stream_gone = self.handle.inbox.push_always(Command::Detach(self.outlet));
+        let _ = self.handle.inbox.push_always(Command::Detach(self.outlet));
     }
 }

@@ -1,5 +1,8 @@
-//! Routes messages from other nodes to stream actors, preserving their order while streams open and
-//! close.
+//! Routes messages from other nodes to the actors of task streams. The messages stay in order even
+//! while a stream is being loaded or unloaded.
+//!
+//! One node owns a stream and writes it. Other nodes *follow* the owner to receive the chunks, and
+//! ask it to *release* the stream before they take over.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
@@ -14,7 +17,8 @@ impl Streams {
     /// Notifies all streams that a node has joined or left, or that messages to or from it may have
     /// been lost.
     pub fn node_changed(&self, node: &NodeKey) {
-        // Its news of a changed task or a claimed stream may be among them.
+        // The lost messages may have said that a task has changed, or that another node has taken
+        // over its stream.
         self.registry.unopened.clear();
         self.registry.gone(node);
         self.tell_all(|| Command::Gone(node.clone()));
@@ -33,61 +37,71 @@ impl Streams {
             .values()
             .filter_map(|slot| slot.get())
         {
-            let _stream_gone = handle.inbox.push_always(command());
+            let _ = handle.inbox.push_always(command());
         }
     }
 
     /// Routes a peer's message to its stream, opening the stream if needed.
     pub fn hear(&self, node: NodeKey, message: StreamMessage) {
-        let StreamMessage { task, follow, what } = message;
+        let StreamMessage {
+            task,
+            follow,
+            what: content,
+        } = message;
         let registry = &self.registry;
-        if what == StreamPeerMessage::Released {
+        if content == StreamPeerMessage::Released {
             return registry.released(&node, follow);
         }
 
-        let mut asked = registry.asked.lock();
+        let mut buffered_by_task = registry.asked.lock();
         // While the stream is opening, queue behind earlier messages to preserve order.
-        if let Some(waiting) = asked.get_mut(&task) {
-            if waiting.len() < INBOX_COMMANDS_MAX {
-                waiting.push((node, follow, what));
+        if let Some(buffered) = buffered_by_task.get_mut(&task) {
+            if buffered.len() < INBOX_COMMANDS_MAX {
+                buffered.push((node, follow, content));
             }
             return;
         }
 
-        let (node, what) = match self.live_handle(task) {
-            Some(handle) => match handle
-                .inbox
-                .push_quietly(Command::Peer { node, follow, what })
-            {
-                Err(Refused::Closed(Command::Peer { node, what, .. })) => (node, what),
+        let (node, content) = match self.live_handle(task) {
+            Some(handle) => match handle.inbox.push_quietly(Command::Peer {
+                node,
+                follow,
+                what: content,
+            }) {
+                Err(Refused::Closed(Command::Peer {
+                    node,
+                    what: content,
+                    ..
+                })) => (node, content),
                 _ => return handle.prompt(),
             },
-            None => (node, what),
+            None => (node, content),
         };
 
-        // A stream that is opening may become the owner, and so has to hear of a release.
+        // A stream that is still loading may make this node the owner, so it must receive a release
+        // request.
         let is_opening =
-            what == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
+            content == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
         let needs_stream = is_opening
             || matches!(
-                what,
+                content,
                 StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. }
             );
 
-        match what {
+        match content {
             _ if needs_stream => {
-                asked.insert(task, vec![(node, follow, what)]);
+                buffered_by_task.insert(task, vec![(node, follow, content)]);
                 let streams = self.clone();
                 runtime::spawn(async move { streams.open_for_nodes(task).await });
             }
             StreamPeerMessage::Release => {
                 registry.unopened.take(task);
-                let _gone = registry
+                let _ = registry
                     .peer(node, task, follow)
                     .tell(StreamPeerMessage::Released);
             }
             StreamPeerMessage::Following { .. } | StreamPeerMessage::Chunks { .. } => {
-                let _gone = registry
+                let _ = registry
                     .peer(node, task, follow)
                     .tell(StreamPeerMessage::Unfollow);
             }
@@ -107,35 +121,41 @@ impl Streams {
         let registry = &self.registry;
         loop {
             let opened = self.open(task).await;
-            let mut asked = registry.asked.lock();
-            let Some(waiting) = asked.remove(&task) else {
+            let mut buffered_by_task = registry.asked.lock();
+            let Some(buffered) = buffered_by_task.remove(&task) else {
                 return;
             };
 
             match opened {
                 Ok(handle) => {
-                    let mut waiting = waiting.into_iter();
-                    let closed = waiting.find_map(|(node, follow, what)| {
-                        let pushed = handle
-                            .inbox
-                            .push_always(Command::Peer { node, follow, what });
+                    let mut buffered = buffered.into_iter();
+                    let first_undelivered = buffered.find_map(|(node, follow, content)| {
+                        let pushed = handle.inbox.push_always(Command::Peer {
+                            node,
+                            follow,
+                            what: content,
+                        });
                         match pushed {
-                            Err(Refused::Closed(Command::Peer { node, follow, what })) => {
-                                Some((node, follow, what))
-                            }
+                            Err(Refused::Closed(Command::Peer {
+                                node,
+                                follow,
+                                what: content,
+                            })) => Some((node, follow, content)),
                             _ => None,
                         }
                     });
 
-                    let Some(first) = closed else { return };
+                    let Some(first) = first_undelivered else {
+                        return;
+                    };
                     // The stream was unloaded meanwhile: reopen it.
                     registry.forget(&handle);
-                    asked.insert(task, std::iter::once(first).chain(waiting).collect());
+                    buffered_by_task.insert(task, std::iter::once(first).chain(buffered).collect());
                 }
                 Err(refusal) => {
                     tracing::warn!(%refusal, %task, "cannot open a stream for another node");
-                    for (node, follow, _) in waiting {
-                        let _gone = registry
+                    for (node, follow, _) in buffered {
+                        let _ = registry
                             .peer(node, task, follow)
                             .tell(StreamPeerMessage::NotOwner);
                     }

@@ -1,4 +1,6 @@
-//! The interface between streams and work queues.
+//! The interface between task streams and the work queues. A worker *claims* a queued task in order
+//! to run it, and may write to the task's stream only while it has that claim. The queues notify a
+//! stream when they change its task.
 
 use std::sync::Weak;
 
@@ -15,10 +17,11 @@ use super::command::Command;
 use crate::context::settings::Acknowledge;
 use crate::runtime;
 
-/// The work queues as streams see them: a chunk of a queued task needs a live claim, and renews it.
+/// The operations that streams need from the work queues. Each chunk of a queued task needs a valid
+/// claim, and renews that claim.
 #[async_trait::async_trait]
 pub(crate) trait WorkClaims: Send + Sync {
-    /// Returns the attempt that the claim belongs to.
+    /// Renews the worker's claim, and returns the number of the claim's attempt.
     async fn renew_claim(
         &self,
         agent: AgentId,
@@ -27,21 +30,23 @@ pub(crate) trait WorkClaims: Send + Sync {
         attempt: Option<u32>,
     ) -> Result<u32, Refusal>;
 
-    /// Notes on the claim why a chunk was refused.
+    /// Records on the claim why a chunk was rejected.
     fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal);
 }
 
 impl Streams {
     /// Sets the queues that validate claims for chunks of queued tasks.
     pub(crate) fn serve(&self, queues: Weak<dyn WorkClaims>) {
-        let _once = self.registry.queues.set(queues);
+        let _ = self.registry.queues.set(queues);
     }
 
-    /// Has a new task stored with its stream, which this node then owns without a claim.
+    /// Prepares a new task so that its stream is created in the same transaction. This node then
+    /// owns the stream from the start, which saves a write when the first chunk arrives.
     pub(crate) fn prepare(&self, job: &mut Job) {
-        let (Some(task), registry) = (job.task(), &self.registry) else {
+        let Some(task) = job.task() else {
             return;
         };
+        let registry = &self.registry;
 
         let owner = if registry.context.cluster.is_alone() {
             None
@@ -67,7 +72,8 @@ impl Streams {
         });
     }
 
-    /// Has a stream read its task again. `provider` is the current one, if known.
+    /// Makes a stream reload its task. `provider` is the task's current provider, if the caller
+    /// knows it.
     pub(crate) fn changed(&self, task: TaskId, provider: Option<AgentId>) {
         if self.registry.context.cluster.is_alone() {
             self.registry.unopened.take(task);
@@ -77,10 +83,10 @@ impl Streams {
         self.notify(task, provider, || Command::Changed);
     }
 
-    /// Has an ended task's stream forget its content.
+    /// Makes the stream of an erased task drop its content from memory.
     pub(crate) fn erased(&self, task: TaskId) {
         if let Some(handle) = self.live_handle(task) {
-            let _stream_gone = handle.send(Command::Erased);
+            let _ = handle.send(Command::Erased);
         } else if self.registry.live.lock().contains_key(&task) {
             // The stream is still opening, and may already have read the erased content.
             let streams = self.clone();
@@ -96,7 +102,7 @@ impl Streams {
             return Ok(());
         }
 
-        let (ack, answer) = Ack::request(self.registry.context.environment.monotonic_ms());
+        let (ack, acknowledged) = Ack::request(self.registry.context.environment.monotonic_ms());
         self.enqueue(
             self.open(task.id).await?,
             NOBODY,
@@ -105,7 +111,7 @@ impl Streams {
         )
         .await;
 
-        match answer
+        match acknowledged
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
         {
@@ -133,11 +139,11 @@ impl Streams {
             parties.provider = provider;
             parties.is_queued = true;
         }
-        let _stream_gone = handle.send(command());
+        let _ = handle.send(command());
     }
 
-    /// Waits until the store has the chunks that were emitted here, and those that were
-    /// acknowledged anywhere.
+    /// Waits until the store has all chunks that were sent to this node, and all chunks that any
+    /// node has acknowledged.
     pub(crate) async fn flush(
         &self,
         task: TaskId,
@@ -156,7 +162,7 @@ impl Streams {
             None => return Ok(()),
         };
 
-        let (ack, answer) = Ack::request(registry.context.environment.monotonic_ms());
+        let (ack, acknowledged) = Ack::request(registry.context.environment.monotonic_ms());
         if handle
             .inbox
             .push_always(Command::Emit {
@@ -169,7 +175,7 @@ impl Streams {
             return Ok(());
         }
 
-        match answer
+        match acknowledged
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
         {

@@ -1,9 +1,9 @@
-//! A reader of a stream: a cursor in the log and an outlet.
+//! A socket's subscription to a task's stream, with its position in the stream.
 //!
-//! A reader that keeps up is *live* and gets chunks as they arrive. One whose connection is full
-//! falls *behind*. When the connection drains, it resumes at its cursor, from memory or the store,
-//! until it has caught up. No chunk is skipped, and no other reader waits for it. A reader's stream
-//! ends with an error at a chunk that the store has lost.
+//! A reader that keeps up is *live*, and gets chunks as they arrive. A reader whose connection is
+//! full falls behind. When the connection drains, the reader continues from its position, from
+//! memory or from the store, until it has caught up. No chunk is skipped, and no other reader has
+//! to wait. If the store has lost a chunk, the reader's stream ends with an error at that chunk.
 
 use std::sync::Arc;
 
@@ -22,19 +22,22 @@ use crate::runtime::reply::{ReplyTo, Requester};
 /// A reader's identity and options.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderOptions {
-    /// From [`super::Streams::authorize`].
+    /// The identity that [`super::Streams::authorize`] returned.
     pub who: ReaderIdentity,
-    /// `None` starts with what is in memory.
+    /// The sequence number after which to start. With `None`, the reader starts at the oldest chunk
+    /// in memory.
     pub after: Option<u64>,
-    /// Whether the reader itself retains the text that a restart keeps. If not, it is sent that
-    /// text again.
+    /// Whether the reader understands typed parts. Such a reader retains the text that survives a
+    /// restart of the stream. Other readers discard everything, and are sent that text again.
     pub reads_parts: bool,
-    /// The generation that a client has named for `after`, or 0. `None` if the server itself has
-    /// just found that position.
+    /// The stream generation in which the client saw `after`, or 0 if the client gave none. The
+    /// generation changes after a database restore. It is `None` if the server itself has just
+    /// determined the position.
     pub generation: Option<u64>,
 }
 
-/// How a stream ends for a reader whose next chunk is lost, whatever becomes of the task.
+/// Returns the outcome that a reader gets if its next chunk is lost, regardless of the task's real
+/// outcome.
 pub(super) fn lost_ending() -> Ending {
     let code = ErrorCode::ChunksLost;
     Ending::failed(Json::of(
@@ -53,16 +56,17 @@ pub(super) enum Mode {
     WaitsForStore,
 }
 
-/// When a paused reader's connection last took bytes.
+/// The last progress of a paused reader's connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// Monotonic.
+    /// The monotonic time of the last progress.
     since_ms: u64,
-    /// The sink's byte count at that time.
+    /// The number of bytes that the connection had accepted by then.
     taken_bytes: u64,
 }
 
-/// A pending join. Dropping it unanswered, as when the stream crashes, sends an error.
+/// A request to join the stream's topic that has no reply yet. If it is dropped, for example
+/// because the stream crashes, the client gets an error.
 pub(super) struct Joining {
     who: ReaderIdentity,
     reads_parts: bool,
@@ -77,13 +81,13 @@ impl Requester for Join {
     type Error = Refusal;
 
     fn receive(self, result: Result<Json, Refusal>) {
-        let Self(outlet, reference) = self;
+        let Self(subscriber, reference) = self;
         match result.map_err(|refusal| refusal.code) {
-            Ok(response) => _ = outlet.open(&reference, &response),
+            Ok(response) => _ = subscriber.open(&reference, &response),
             Err(ErrorCode::Internal) => {
-                outlet.fail_join(&reference, ErrorCode::JoinCrashed.reason())
+                subscriber.fail_join(&reference, ErrorCode::JoinCrashed.reason())
             }
-            Err(code) => outlet.fail_join(&reference, code.reason()),
+            Err(code) => subscriber.fail_join(&reference, code.reason()),
         }
     }
 }
@@ -91,16 +95,18 @@ impl Requester for Join {
 impl Joining {
     pub fn new(
         ReaderOptions {
-            who, reads_parts, ..
+            who: identity,
+            reads_parts,
+            ..
         }: ReaderOptions,
-        outlet: Arc<Outlet>,
+        subscriber: Arc<Outlet>,
         reference: Ref,
     ) -> Self {
         Self {
-            who,
+            who: identity,
             reads_parts,
-            reply: ReplyTo::to(Join(outlet.clone(), reference)),
-            outlet,
+            reply: ReplyTo::to(Join(subscriber.clone(), reference)),
+            outlet: subscriber,
         }
     }
 
@@ -119,7 +125,7 @@ impl Joining {
         }
     }
 
-    /// Answers the join with a refusal.
+    /// Rejects the join request.
     pub fn refuse(self, refusal: &Refusal) {
         self.reply.send(Err(refusal.clone()));
     }
@@ -132,9 +138,10 @@ pub(super) struct Reader {
     /// The last seq that was sent to the reader.
     pub cursor: u64,
     pub mode: Mode,
-    /// Whether the task's ending has been sent.
+    /// Whether the task's outcome has been sent.
     pub told_end: bool,
-    /// Whether it has yet to be told that a restore has made its position invalid.
+    /// Whether the reader must still be notified that a database restore has invalidated its
+    /// position.
     pub must_start_over: bool,
     /// Set on orderly removal. Dropping an unreleased reader reports a crash to its client.
     pub released: bool,
@@ -147,13 +154,13 @@ impl OfOutlet for Reader {
 }
 
 impl Reader {
-    /// Writes chunks, and advances the cursor on success. The reader is gone once it has reached a
-    /// lost chunk.
+    /// Writes chunks, and advances the cursor on success. Returns `Gone` once the reader has
+    /// reached a lost chunk.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
         match chunks.iter().position(|(_, body)| Chunk::is_lost(body)) {
             None => self.write_chunks(chunks),
             Some(0) => self.send_loss(),
-            Some(intact) => self.write_chunks(&chunks[..intact]),
+            Some(first_lost) => self.write_chunks(&chunks[..first_lost]),
         }
     }
 
@@ -183,7 +190,9 @@ impl Reader {
         );
         let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
         let outcome = self.outlet.write(Class::Stream, &[bytes]);
-        if let (Outcome::Taken, Some((seq, _))) = (outcome, chunks.last()) {
+        if outcome == Outcome::Taken
+            && let Some((seq, _)) = chunks.last()
+        {
             self.cursor = *seq;
         }
         outcome

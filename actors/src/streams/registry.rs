@@ -1,4 +1,9 @@
-//! The streams that are live on a node, and their supervisor.
+//! The task streams that are loaded on this node, and the store calls that their actors run in the
+//! background.
+//!
+//! In a cluster, one node owns a stream and writes it. A node takes ownership by *claiming* the
+//! stream in the store, which increments the stream's *epoch*. The store then rejects writes from
+//! the former owner. Before it claims a stream, a node asks the other nodes to *release* it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -44,8 +49,10 @@ pub(super) struct Registry {
     /// Set later, because the queues are built after the streams.
     pub queues: OnceLock<Weak<dyn WorkClaims>>,
     pub agent_buckets: Buckets<AgentId>,
+    /// The bytes of all chunks that this node's streams have in memory.
     pub memory: AtomicUsize,
-    /// Counts agents claimed by users, to detect a claim that races with opening a stream.
+    /// Counts how often a user became the owner of an agent, to detect such a change while a stream
+    /// is opening.
     pub claims: AtomicU64,
     pub members: watch::Receiver<Arc<Members>>,
     /// Pending release requests for streams that this node is about to claim.
@@ -59,7 +66,8 @@ pub(super) struct Registry {
     pub analytics: Arc<Analytics>,
 }
 
-/// A peer message with its sender and follow attempt.
+/// A message from another node, with its sender and the number of the subscription that it belongs
+/// to.
 pub(super) type ReceivedMessage = (NodeKey, u64, StreamPeerMessage);
 
 /// A pending request that other nodes release a stream.
@@ -77,7 +85,8 @@ impl Registry {
         self.queues.get()?.upgrade()
     }
 
-    /// This node's name, if all nodes would take it for the owner of a stream that it creates.
+    /// Returns this node's name if all nodes would regard it as the owner of a stream that it
+    /// creates.
     pub fn name_as_creator(&self, task: TaskId) -> Option<SmolStr> {
         let me = self.context.cluster.me();
         let name = me.to_smolstr();
@@ -118,15 +127,15 @@ impl Registry {
                 .claim_stream(handle.task, chunks_max, bytes_max)
                 .await;
 
-            let _stream_gone = handle.inbox.push_always(Command::Claimed {
+            let _ = handle.inbox.push_always(Command::Claimed {
                 follow,
                 result: result.map(Box::new),
             });
         });
     }
 
-    /// Asks the other nodes to release a stream, so its owner can commit pending appends before
-    /// being fenced off.
+    /// Asks the other nodes to release a stream, so that its owner can commit its pending chunks
+    /// before it loses ownership.
     async fn release_elsewhere(&self, task: TaskId) {
         let me = self.context.cluster.me();
         let members = self.members.borrow().clone();
@@ -177,7 +186,7 @@ impl Registry {
         if release.waiting_for.is_empty()
             && let Some(release) = releases.remove(&number)
         {
-            let _given_up = release.done.send(());
+            let _ = release.done.send(());
         }
     }
 
@@ -189,6 +198,7 @@ impl Registry {
         }
     }
 
+    /// Returns the maximum number of chunks and of bytes to load when a stream is opened.
     pub fn head_bounds(&self) -> (usize, usize) {
         // Always load the last chunk: it may end in the middle of a character.
         let chunks_max = if self.memory_is_short() {
@@ -202,16 +212,16 @@ impl Registry {
     /// Reads the stored epoch, and sends it to the stream's actor.
     pub fn read_epoch(self: Arc<Self>, handle: Arc<Handle>) {
         span::spawn(async move {
-            let Ok(_place) = self.verifying.acquire().await else {
+            let Ok(_permit) = self.verifying.acquire().await else {
                 return;
             };
 
             match self.context.store.stream_head(handle.task, 0, 0).await {
                 Ok(head) => {
-                    let _stream_gone = handle.inbox.push_always(Command::Verified(head.epoch));
+                    let _ = handle.inbox.push_always(Command::Verified(head.epoch));
                     if head.task.queue.is_some() {
                         // A node may have changed the task and failed before announcing it.
-                        let _stream_gone = handle.inbox.push_always(Command::Changed);
+                        let _ = handle.inbox.push_always(Command::Changed);
                     }
                 }
                 Err(error) => tracing::warn!(%error, "cannot look up which node owns a stream"),
@@ -229,7 +239,8 @@ impl Registry {
             }
 
             let command = match read {
-                // The ending must follow the last chunk, which the owner may not have sent yet.
+                // Readers must get the task's outcome after the last chunk, which the owner may not
+                // have sent yet. So read the last chunks from the store too.
                 Ok(task) if task.status.is_final() => {
                     let (chunks_max, bytes_max) = self.head_bounds();
                     match self
@@ -244,7 +255,7 @@ impl Registry {
                 }
                 read => Command::TaskRead(read.map(Box::new)),
             };
-            let _stream_gone = handle.inbox.push_always(command);
+            let _ = handle.inbox.push_always(command);
         });
     }
 
@@ -253,7 +264,7 @@ impl Registry {
         span::spawn(async move {
             match self.context.store.stalled_since(handle.task).await {
                 Ok(Some(since)) => {
-                    let _stream_gone = handle.inbox.push_always(Command::Stalled(Some(since)));
+                    let _ = handle.inbox.push_always(Command::Stalled(Some(since)));
                 }
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "cannot check whether a task is stalled"),
@@ -268,8 +279,7 @@ impl Registry {
         reply: oneshot::Sender<Result<Task, Refusal>>,
     ) {
         span::spawn(async move {
-            let _caller_gone =
-                reply.send(self.context.store.task(task).await.map_err(Refusal::from));
+            let _ = reply.send(self.context.store.task(task).await.map_err(Refusal::from));
         });
     }
 
@@ -277,12 +287,12 @@ impl Registry {
         self.memory.load(Ordering::Relaxed) > self.context.limits.stream_memory_bytes_max
     }
 
-    pub fn count_bytes(&self, before: usize, now: usize) {
-        self.memory.fetch_add(now, Ordering::Relaxed);
+    pub fn count_bytes(&self, previous_bytes: usize, current_bytes: usize) {
+        self.memory.fetch_add(current_bytes, Ordering::Relaxed);
         let sum = self
             .memory
-            .fetch_sub(before, Ordering::Relaxed)
-            .saturating_sub(before);
+            .fetch_sub(previous_bytes, Ordering::Relaxed)
+            .saturating_sub(previous_bytes);
         self.context
             .metrics
             .stream_bytes
@@ -291,18 +301,18 @@ impl Registry {
 
     pub fn forget(&self, handle: &Arc<Handle>) {
         let mut live = self.live.lock();
-        if live
-            .get(&handle.task)
-            .is_some_and(|slot| slot.get().is_some_and(|known| Arc::ptr_eq(known, handle)))
-        {
+        if live.get(&handle.task).is_some_and(|slot| {
+            slot.get()
+                .is_some_and(|registered| Arc::ptr_eq(registered, handle))
+        }) {
             live.remove(&handle.task);
         }
     }
 
-    /// Notifies an ended stream if its task, or the conversation that it had, was deleted.
+    /// Notifies an ended stream if its task or the task's conversation has been erased.
     pub fn check_erasure(self: Arc<Self>, handle: Arc<Handle>, had_conversation: bool) {
         span::spawn(async move {
-            let Ok(_place) = self.verifying.acquire().await else {
+            let Ok(_permit) = self.verifying.acquire().await else {
                 return;
             };
 
@@ -316,7 +326,7 @@ impl Registry {
                 Err(error) => error == StoreError::NotFound,
             };
             if is_erased {
-                let _stream_gone = handle.inbox.push_always(Command::Erased);
+                let _ = handle.inbox.push_always(Command::Erased);
             }
         });
     }
@@ -348,20 +358,20 @@ impl Registry {
                 }
                 Ok(chunks)
             };
-            let _stream_gone = handle
+            let _ = handle
                 .inbox
                 .push_always(Command::Fetched(reader, read.await));
         });
     }
 
-    /// Fills `reading` with chunks from the store, and replies with it.
+    /// Fills `read_result` with chunks from the store, and replies with it.
     pub fn read_stored(
         self: Arc<Self>,
         task: TaskId,
         after: u64,
         upto: u64,
         bytes_max: usize,
-        mut reading: Reading,
+        mut read_result: Reading,
         reply: oneshot::Sender<Result<Reading, Refusal>>,
     ) {
         span::spawn(async move {
@@ -371,22 +381,22 @@ impl Registry {
                 .read_chunks(task, after, upto, bytes_max)
                 .await;
             let result = result.map_err(Refusal::from).map(|chunks| {
-                reading.chunks = chunks
+                read_result.chunks = chunks
                     .into_iter()
                     .map(|chunk| (chunk.seq, chunk.body))
                     .collect();
-                let last = reading.chunks.last().map(|(seq, _)| *seq);
-                if last.is_some_and(|last| last < reading.seq) {
-                    reading.ending = None;
+                let last = read_result.chunks.last().map(|(seq, _)| *seq);
+                if last.is_some_and(|last| last < read_result.seq) {
+                    read_result.ending = None;
                 }
-                reading
+                read_result
             });
-            let _reader_gone = reply.send(result);
+            let _ = reply.send(result);
         });
     }
 
-    /// Starts a stream's actor from its stored head, as the owner or as a follower that looks for
-    /// one.
+    /// Starts a stream's actor from the stream's stored state. If `is_owner` is false, the actor
+    /// first has to find the owner.
     pub async fn start(
         self: &Arc<Self>,
         head: StreamHead,

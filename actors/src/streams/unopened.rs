@@ -1,6 +1,6 @@
-//! The streams that this node has stored with their tasks, and that nobody has used yet. They are
-//! known to be empty and to belong to this node, so opening one needs no claim. One that is
-//! forgotten here is opened from the store like any other.
+//! A cache of the streams that this node has created together with their tasks, and that nobody has
+//! used yet. Such a stream is known to be empty and to be owned by this node, so opening it needs
+//! no store call. A stream that is evicted from the cache is opened from the store like any other.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::{Task, TaskParties};
@@ -33,10 +33,11 @@ impl Unopened {
         if task.status.is_final() {
             self.0.remove(&task.id);
         } else {
-            self.0.with(&task.id, |known| match known {
-                // A batch of its own may be announced after a later one of the dispatcher.
-                UnopenedTask::Current(known) if task.supersedes(known) => {
-                    **known = task.without_input()
+            self.0.with(&task.id, |cached| match cached {
+                // Updates from different transactions can arrive out of order, so an older record
+                // must not replace a newer one.
+                UnopenedTask::Current(cached) if task.supersedes(cached) => {
+                    **cached = task.without_input()
                 }
                 _ => {}
             });
@@ -44,18 +45,19 @@ impl Unopened {
     }
 
     pub fn outdate(&self, task: TaskId) {
-        self.0.with(&task, |known| *known = UnopenedTask::Outdated);
+        self.0
+            .with(&task, |cached| *cached = UnopenedTask::Outdated);
     }
 
     pub fn parties(&self, task: TaskId) -> Option<TaskParties> {
-        self.0.with(&task, |known| match known {
+        self.0.with(&task, |cached| match cached {
             UnopenedTask::Current(task) => Some(task.parties()),
             UnopenedTask::Outdated => None,
         })?
     }
 
-    /// Only the first caller gets the task, and may then write under the epoch that the stream was
-    /// created with.
+    /// Removes and returns a task. Only the first caller gets it, and only that caller may write to
+    /// the stream without first taking ownership in the store.
     pub fn take(&self, task: TaskId) -> Option<UnopenedTask> {
         self.0.remove(&task)
     }

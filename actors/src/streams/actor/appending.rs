@@ -1,5 +1,6 @@
-//! On the owner: appends each new chunk to the log, which gives it its seq, and sends it to the
-//! store. A duplicate keeps its original seq.
+//! Appends new chunks to a stream, on the node that owns the stream. Each chunk gets the next
+//! sequence number (`seq`) and is submitted to the store. A chunk with a known idempotency key is
+//! acknowledged with its original seq instead.
 
 use std::collections::HashMap;
 
@@ -16,9 +17,10 @@ use crate::ports::store::{Append, TaskSteps, Urgency};
 use crate::streams::ack::Ack;
 use crate::streams::command::Command;
 
-/// Sentinel seq for a key whose store lookup failed.
+/// The placeholder seq for an idempotency key whose lookup in the store failed.
 const UNKNOWABLE: u64 = u64::MAX;
-/// Chunks this far apart are paced by a model, not by their acknowledgements.
+/// If chunks are at least this far apart, the producer is assumed to be waiting for a model and not
+/// for acknowledgements.
 const PACED_GAP_MS: u64 = 8;
 
 impl State {
@@ -62,7 +64,7 @@ impl State {
         by: AgentId,
         mut chunk: NewChunk,
         ack: Ack,
-        known: &HashMap<SmolStr, u64>,
+        stored_seqs: &HashMap<SmolStr, u64>,
     ) {
         if self.is_unprepared_for(&chunk) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
@@ -85,14 +87,18 @@ impl State {
         }
 
         let metrics = &self.registry.context.metrics;
-        // Checked earlier, but the task may have been reassigned since.
+        // The sender was authorised earlier, but the task may have been reassigned since.
         if by != self.task.provider {
             ack.refuse(&ErrorCode::Unauthorized.into());
             return;
         }
 
-        let same = |key: &SmolStr| self.log.seq_of_key(key).or_else(|| known.get(key).copied());
-        match chunk.idempotency_key.as_ref().and_then(same) {
+        let original_seq = |key: &SmolStr| {
+            self.log
+                .seq_of_key(key)
+                .or_else(|| stored_seqs.get(key).copied())
+        };
+        match chunk.idempotency_key.as_ref().and_then(original_seq) {
             None => {}
             Some(UNKNOWABLE) => {
                 ack.refuse(&ErrorCode::StoreUnavailable.into());
@@ -139,6 +145,7 @@ impl State {
         self.acknowledge(ack, seq);
     }
 
+    /// Moves a chunk's checkpoint and step records into the writes for the next commit.
     fn take_saved(&mut self, agent: AgentId, chunk: &mut NewChunk) {
         let Some(part) = chunk
             .part
@@ -149,7 +156,8 @@ impl State {
         };
 
         let saved = self.saved.get_or_insert_default();
-        // The earliest attempt, since all that is saved must be in time.
+        // Use the earliest attempt, because the store must reject these writes if any of them comes
+        // from an outdated attempt.
         saved.attempt = saved.attempt.or(chunk.claim.map(|claim| claim.attempt));
         saved.checkpoint = part.checkpoint.take().or(saved.checkpoint.take());
         let task = self.task.id;
@@ -196,26 +204,26 @@ impl State {
             return;
         }
 
-        let fresh = std::mem::take(&mut self.fresh);
+        let new_chunks = std::mem::take(&mut self.fresh);
         if !self.shows_what_is_stored() {
-            self.show_chunks(&fresh);
+            self.show_chunks(&new_chunks);
         }
 
         self.registry
             .analytics
-            .record(Event::Chunks(&self.task, fresh.len() as u64));
+            .record(Event::Chunks(&self.task, new_chunks.len() as u64));
         let now = self.registry.context.environment.now();
-        if fresh[0].seq == 1 {
+        if new_chunks[0].seq == 1 {
             self.registry
                 .analytics
                 .record(Event::FirstChunk(&self.task, now));
         }
 
-        let upto = fresh.last().map_or(0, |chunk| chunk.seq);
+        let upto = new_chunks.last().map_or(0, |chunk| chunk.seq);
         let append = Append {
             task: self.task.id,
             epoch: self.epoch,
-            chunks: fresh,
+            chunks: new_chunks,
             begins_task: std::mem::take(&mut self.begins_task),
             saved: self.saved.take(),
             urgency: self.urgency(upto),
@@ -229,17 +237,17 @@ impl State {
         self.appends_pending += 1;
         self.appended_at_ms = Some(self.active_at_ms);
 
-        let first = append.chunks.first().map_or(0, |chunk| chunk.seq);
-        // Peers get their acknowledgements later, after the chunks themselves.
-        let of_this = self
+        let first_seq = append.chunks.first().map_or(0, |chunk| chunk.seq);
+        // Other nodes are acknowledged later, after they have been sent the chunks themselves.
+        let local_acks = self
             .acks
-            .extract_if(.., |(seq, ack)| *seq >= first && !ack.is_of_peer())
+            .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_of_peer())
             .collect();
-        let done = self.when_stored(upto, self.epoch, of_this);
+        let on_stored = self.when_stored(upto, self.epoch, local_acks);
         self.registry
             .context
             .store
-            .append_chunks(append, done)
+            .append_chunks(append, on_stored)
             .await;
         self.count_bytes();
     }

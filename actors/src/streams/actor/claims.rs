@@ -1,9 +1,10 @@
-//! The stream of a queued task.
+//! Keeps a stream consistent with its task if the task comes from a queue. A worker *claims* such a
+//! task, and each claim starts a new numbered attempt.
 //!
-//! Claims change and the task ends in the queue's batched transaction; going through the stream's
-//! actor would take two transactions per task. The stream is flushed before and notified
-//! afterwards. It therefore shows readers only committed chunks, and refuses chunks of earlier
-//! attempts.
+//! The queue changes claims and ends the task in its own batched transactions, because going
+//! through the stream's actor would take two transactions for each task. The queue flushes the
+//! stream before such a transaction, and notifies it afterwards. The stream therefore delivers only
+//! committed chunks to readers, and rejects chunks from earlier attempts.
 
 use std::time::Duration;
 
@@ -30,9 +31,9 @@ impl State {
     /// Checks that `claim` is the task's current claim.
     pub(super) fn check_claim(&self, by: AgentId, claim: ChunkClaim) -> Result<(), Refusal> {
         self.task.status.after(TaskAction::Emit)?;
-        let newest = self.task.queue.as_ref().map_or(0, |record| record.attempt);
+        let current_attempt = self.task.queue.as_ref().map_or(0, |record| record.attempt);
         if (by, claim.attempt, self.task.status)
-            == (self.task.provider, newest, TaskStatus::InProgress)
+            == (self.task.provider, current_attempt, TaskStatus::InProgress)
         {
             return Ok(());
         }
@@ -40,11 +41,12 @@ impl State {
         Err(if self.is_outdated {
             ErrorCode::StoreUnavailable.into()
         } else {
-            claim_lost(newest)
+            claim_lost(current_attempt)
         })
     }
 
-    /// Whether to reload the task: a chunk may arrive before the notification of its claim.
+    /// Returns whether the task must be reloaded before this command, because a chunk can arrive
+    /// before the stream has been notified of its claim.
     pub(super) fn doubts(&self, command: &Command) -> bool {
         let (Command::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
             return false;
@@ -55,18 +57,24 @@ impl State {
         })
     }
 
-    /// Acknowledges once all earlier chunks are durable. Unless the claim resumes, first takes back
-    /// what an earlier attempt has left unfinished.
+    /// Acknowledges once all earlier chunks are durable. If the claim's attempt has written nothing
+    /// and does not continue the earlier output, this first restarts the stream, which discards the
+    /// unfinished output of the earlier attempt.
     pub(super) fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: Ack) {
         if self.check_claim(by, claim).is_ok() {
             let now = self.registry.context.environment.now();
             let summary = self.log.summary();
 
-            // A worker that resumes with every chunk has none left to send if the answer was whole.
-            // Only the actor that took those chunks knows that.
+            // A worker that continues the earlier output says so with its chunks, and has none to
+            // send if that output was already complete. Only an actor that has seen the earlier
+            // chunks can rule this case out.
             let may_resume = self.resuming >= self.log.attempt() || self.appended_at_ms.is_none();
-            let is_silent = claim.attempt > self.log.attempt();
-            if !claim.resume && !may_resume && is_silent && summary.keep_seq < summary.last_seq {
+            let has_written_nothing = claim.attempt > self.log.attempt();
+            if !claim.resume
+                && !may_resume
+                && has_written_nothing
+                && summary.keep_seq < summary.last_seq
+            {
                 let part = Some(ChunkPart::plain(Json::of(&Part::new(PartKind::Step))));
                 self.fresh.push(self.log.append(
                     NewChunk {
@@ -86,7 +94,7 @@ impl State {
         }
     }
 
-    /// Whether this node owns the stream, and the store has all that was emitted.
+    /// Returns whether this node owns the stream and the store has all of its chunks.
     pub(super) fn is_flushed(&self) -> bool {
         matches!(self.role, Role::Owner(_))
             && self.log.is_flushed()
@@ -94,20 +102,21 @@ impl State {
             && self.acks.is_empty()
     }
 
-    /// Takes a record that this node has committed. An end is read from the store unless the log is
-    /// known to match it.
+    /// Applies a task record that this node has just committed. If the task has ended, the stream
+    /// is reloaded from the store unless the log is known to have the same chunks.
     pub(super) async fn updated(&mut self, task: Task, last_seq: Option<u64>) {
         let matches_store = self.is_flushed() && last_seq == Some(self.log.last_seq());
         if !matches!(self.role, Role::Owner(_)) || task.status.is_final() && !matches_store {
             return self.read_again().await;
         }
 
-        let is_news = task.updated_at != self.task.updated_at;
-        // The end must follow the last chunk.
+        let has_changed = task.updated_at != self.task.updated_at;
+        // Deliver the chunks first, because readers must get the task's outcome after the last
+        // chunk.
         self.show();
         self.task_read(Ok(task));
         self.parties_changed();
-        if is_news {
+        if has_changed {
             self.tell_changed();
         }
     }
@@ -125,11 +134,12 @@ impl State {
         let handle = self.handle.clone();
         span::spawn(async move {
             tokio::time::sleep(READ_AGAIN).await;
-            let _stream_gone = handle.inbox.push_always(Command::Changed);
+            let _ = handle.inbox.push_always(Command::Changed);
         });
     }
 
-    /// Forgets the chunks and the result that are in memory, and takes what the store still has.
+    /// Handles the erasure of the task's content. Drops the chunks and the result from memory, and
+    /// reloads whatever the store still has.
     pub(super) async fn erased(&mut self, myself: &ActorRef<Wake>) {
         match self
             .registry
@@ -155,7 +165,7 @@ impl State {
             .store
             .task_without_input(self.task.id)
             .await?;
-        let is_news = task.updated_at != self.task.updated_at;
+        let has_changed = task.updated_at != self.task.updated_at;
         if task.status.is_final() {
             let (chunks_max, bytes_max) = self.registry.head_bounds();
             let head = self
@@ -165,14 +175,16 @@ impl State {
                 .stream_head(task.id, chunks_max, bytes_max)
                 .await?;
 
-            // In-flight appends are either in `head` or arrived after the task ended.
+            // An append that is still in flight is either included in `head`, or reached the store
+            // after the task ended.
             self.log.truncate(self.log.durable_seq());
-            let too_late = Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());
+            let task_ended_error =
+                Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());
             for (seq, ack) in self.acks.drain(..) {
                 if seq <= head.last_seq {
                     ack.ok(seq)
                 } else {
-                    ack.refuse(&too_late)
+                    ack.refuse(&task_ended_error)
                 }
             }
 
@@ -182,7 +194,7 @@ impl State {
         }
 
         self.parties_changed();
-        if is_news {
+        if has_changed {
             self.tell_changed();
         }
         Ok(())

@@ -1,4 +1,9 @@
-//! How a stream's chunks reach its readers: live while they keep up, from the log when they do not.
+//! Delivers a stream's chunks to the readers on this node. A reader that keeps up gets each chunk
+//! as it arrives. A reader that has fallen behind catches up from the log in memory, or from the
+//! store.
+//!
+//! Each reader has a cursor, which is the sequence number (`seq`) of the last chunk that it was
+//! sent. `shown_seq` is the highest seq that readers may receive.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
@@ -23,7 +28,8 @@ impl State {
         !self.registry.context.cluster.is_alone() || self.task.queue.is_some()
     }
 
-    /// Sends newly committed chunks to readers and followers.
+    /// Sends newly committed chunks to local readers, and to the other nodes that follow the
+    /// stream.
     pub(super) fn show(&mut self) {
         let upto = self.log.durable_seq();
         while self.shown_seq < upto {
@@ -50,36 +56,38 @@ impl State {
         self.tell_tail();
     }
 
-    fn fan_out(&mut self, fresh: &[Chunk]) {
-        let Some(first) = fresh
-            .first()
-            .filter(|_| !self.readers.is_empty())
-            .map(|chunk| chunk.seq)
-        else {
+    fn fan_out(&mut self, new_chunks: &[Chunk]) {
+        if self.readers.is_empty() {
+            return;
+        }
+        let Some(first_seq) = new_chunks.first().map(|chunk| chunk.seq) else {
             return;
         };
 
-        let bytes: usize = fresh.iter().map(Chunk::weight).sum();
-        // A restart differs between readers of parts and others, and a lost chunk is sent to
-        // nobody.
-        let is_one_burst = bytes <= self.registry.context.limits.stream_read_bytes_max
-            && fresh.iter().all(|chunk| {
+        let bytes: usize = new_chunks.iter().map(Chunk::weight).sum();
+        // Usually all readers get the same encoded events. That is impossible for a restart, whose
+        // event depends on the reader's options, and for a lost chunk, which must not be sent.
+        let can_share_encoding = bytes <= self.registry.context.limits.stream_read_bytes_max
+            && new_chunks.iter().all(|chunk| {
                 Header::of(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body)
             });
 
-        let events = events_of(fresh.iter().map(|chunk| (chunk.seq, &chunk.body)), false);
+        let events = events_of(
+            new_chunks.iter().map(|chunk| (chunk.seq, &chunk.body)),
+            false,
+        );
         let topic = task_stream_topic(self.task.id);
         let mut burst = Burst::new(&topic, events);
         let now_ms = self.active_at_ms;
-        let mut slow = Vec::new();
+        let mut lagging_readers = Vec::new();
         let mut delivered = 0;
         let metrics = &self.registry.context.metrics;
         self.readers.retain_mut(|reader| {
             if reader.mode != Mode::Live {
                 return true;
             }
-            if !is_one_burst || reader.cursor + 1 != first {
-                slow.push(reader.outlet_id());
+            if !can_share_encoding || reader.cursor + 1 != first_seq {
+                lagging_readers.push(reader.outlet_id());
                 return true;
             }
 
@@ -88,8 +96,8 @@ impl State {
                 .write(Class::Stream, &[burst.pushes(&reader.outlet)])
             {
                 Outcome::Taken => {
-                    reader.cursor += fresh.len() as u64;
-                    delivered += fresh.len() as u64;
+                    reader.cursor += new_chunks.len() as u64;
+                    delivered += new_chunks.len() as u64;
                     true
                 }
                 Outcome::Full => {
@@ -106,13 +114,14 @@ impl State {
         });
 
         metrics.chunks_delivered.inc_by(delivered);
-        for id in slow {
+        for id in lagging_readers {
             self.advance(id);
         }
     }
 
-    pub(super) fn attach(&mut self, joining: Joining, after: Option<u64>) {
-        // A join cannot name a generation. Starting over at each rejoin costs only a replay.
+    pub(super) fn attach(&mut self, pending_join: Joining, after: Option<u64>) {
+        // A socket's join request cannot say whether its position dates from before a database
+        // restore. After a restore, each rejoin therefore starts over, which costs only a replay.
         let starts_over = must_start_over(after, 0, self.task.stream_generation());
         let (cursor, truncated) = self.start_of(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
@@ -134,7 +143,7 @@ impl State {
             truncated,
         };
 
-        let mut reader = joining.answer(&Json::of(&response), cursor);
+        let mut reader = pending_join.answer(&Json::of(&response), cursor);
         reader.must_start_over = starts_over;
 
         // The task may have been reassigned since the reader was authorised.
@@ -152,7 +161,8 @@ impl State {
     fn start_of(&self, after: Option<u64>) -> (u64, bool) {
         let oldest = self.stored_from - 1;
         match after {
-            // A plain join gets what is in memory, without the chunks that wait to be trimmed.
+            // A reader without a position gets the chunks in memory, except those that are about to
+            // be evicted.
             None => {
                 let trimmed = self
                     .shown_seq
@@ -163,9 +173,9 @@ impl State {
                     .min(self.shown_seq);
                 (cursor, cursor > 0)
             }
-            // On a single node, a reader ahead of the log saw unacknowledged chunks. They are
-            // retried under the same seqs, so it continues after them. In a cluster, this node is
-            // merely lagging.
+            // A reader can be ahead of the log. On a single node, it has then seen unacknowledged
+            // chunks, which the producer will resend under the same seqs. In a cluster, this node
+            // is just lagging. In both cases, the reader continues from its position.
             Some(after) => (after.max(oldest), after < oldest),
         }
     }
@@ -204,10 +214,13 @@ impl State {
 
         loop {
             let bytes_max = self.registry.context.limits.stream_read_bytes_max;
-            let keeps_text = |chunk: &&Chunk| Header::of(&chunk.body).keep_seq().is_some();
+            let is_partial_restart = |chunk: &&Chunk| Header::of(&chunk.body).keep_seq().is_some();
             let read = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
-                // The kept text may have left memory.
-                Read::Chunks(chunks) if !reader.reads_parts && chunks.iter().any(keeps_text) => {
+                // After a restart, this reader needs the surviving text again, which may no longer
+                // be in memory.
+                Read::Chunks(chunks)
+                    if !reader.reads_parts && chunks.iter().any(is_partial_restart) =>
+                {
                     Read::Stored {
                         upto: self.shown_seq,
                     }
@@ -323,7 +336,7 @@ impl State {
     ) {
         let (cursor, truncated) = self.start_of(after);
         let last_seq = self.shown_seq;
-        let mut reading = Reading {
+        let mut result = Reading {
             chunks: Vec::new(),
             seq: self.newest_readable(),
             last_seq,
@@ -336,32 +349,35 @@ impl State {
 
         match self.log.read(cursor, last_seq, bytes_max) {
             Read::Chunks(chunks) => {
-                reading.chunks = chunks
+                result.chunks = chunks
                     .iter()
                     .map(|chunk| (chunk.seq, chunk.body.clone()))
                     .collect();
-                let is_last = reading
+                let is_last = result
                     .chunks
                     .last()
                     .is_some_and(|(seq, _)| *seq == last_seq);
-                reading.ending = self.ending.clone().filter(|_| is_last);
+                if is_last {
+                    result.ending = self.ending.clone();
+                }
             }
-            Read::End => reading.ending = self.ending.clone(),
+            Read::End => result.ending = self.ending.clone(),
             Read::Stored { upto } => {
-                // The ending applies only if this read reaches the last chunk.
-                reading.ending = self.ending.clone();
+                // `read_stored` removes the task's outcome again if the read does not reach the
+                // last chunk.
+                result.ending = self.ending.clone();
                 self.registry.clone().read_stored(
                     self.task.id,
                     cursor,
                     upto,
                     bytes_max,
-                    reading,
+                    result,
                     reply,
                 );
                 return;
             }
         }
 
-        let _reader_gone = reply.send(Ok(reading));
+        let _ = reply.send(Ok(result));
     }
 }

@@ -1,7 +1,8 @@
-//! Ending or reassigning a task, ordered after its last chunk.
+//! Ends or reassigns the task of a stream, after the stream's last chunk is stored. Only the node
+//! that owns the stream can do this, so other nodes forward the request to it.
 //!
-//! Reassignment shuts out the former provider: its readers get `phx_close` and its chunks in flight
-//! are refused.
+//! A reassignment shuts out the former provider. Its subscriptions to the stream are closed
+//! (`phx_close`), and its chunks that are still in flight are rejected.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -21,18 +22,19 @@ impl State {
         &mut self,
         myself: &ActorRef<Wake>,
         ending: Ending,
-        again: bool,
+        is_retry: bool,
         by: Option<AgentId>,
         provider: Option<AgentId>,
         reply: oneshot::Sender<Result<Task, Refusal>>,
     ) {
         if matches!(self.role, Role::Owner(_)) {
-            let done = self
-                .finish(myself, ending.clone(), again, by, provider)
+            let result = self
+                .finish(myself, ending.clone(), is_retry, by, provider)
                 .await;
-            // If this node was fenced off meanwhile, forward the request to the new owner instead.
+            // If this node has lost ownership in the meantime, the request goes to the new owner
+            // instead.
             if matches!(self.role, Role::Owner(_)) {
-                let _caller_gone = reply.send(done);
+                let _ = reply.send(result);
                 return;
             }
         }
@@ -45,43 +47,43 @@ impl State {
         myself: &ActorRef<Wake>,
         provider: AgentId,
         by: AgentId,
-        again: bool,
+        is_retry: bool,
         reply: oneshot::Sender<Result<Task, Refusal>>,
     ) {
         if matches!(self.role, Role::Owner(_)) {
-            let done = self.reassign(myself, provider, by, again).await;
+            let result = self.reassign(myself, provider, by, is_retry).await;
             if matches!(self.role, Role::Owner(_)) {
-                let _caller_gone = reply.send(done);
+                let _ = reply.send(result);
                 return;
             }
         }
         self.forward_reassign(provider, by, reply);
     }
 
-    /// Ends the task. `again` marks a retry, which succeeds if the change was already applied.
+    /// Ends the task. A retry (`is_retry`) succeeds if the change was already applied.
     pub(super) async fn finish(
         &mut self,
         myself: &ActorRef<Wake>,
         ending: Ending,
-        again: bool,
+        is_retry: bool,
         by: Option<AgentId>,
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
-        if again && self.ending.as_ref() == Some(&ending) {
+        if is_retry && self.ending.as_ref() == Some(&ending) {
             return Ok(self.registry.context.store.task(self.task.id).await?);
         }
 
-        // Checked earlier, but the task may have been reassigned since.
+        // The provider was authorised earlier, but the task may have been reassigned since.
         if provider.is_some_and(|provider| provider != self.task.provider) {
             return Err(ErrorCode::NotFound.into());
         }
 
         self.task.status.after(ending.action())?;
-        if let Some(rest) = self
+        if let Some(final_chunk) = self
             .log
             .append_rest(self.registry.context.environment.now())
         {
-            self.fresh.push(rest);
+            self.fresh.push(final_chunk);
             self.send_out().await;
         }
 
@@ -105,15 +107,15 @@ impl State {
         Ok(self.task.clone())
     }
 
-    /// Changes the task's provider. For `again`, see [`Self::finish`].
+    /// Changes the task's provider. For `is_retry`, see [`Self::finish`].
     pub(super) async fn reassign(
         &mut self,
         myself: &ActorRef<Wake>,
         provider: AgentId,
         by: AgentId,
-        again: bool,
+        is_retry: bool,
     ) -> Result<Task, Refusal> {
-        if again && self.task.provider == provider {
+        if is_retry && self.task.provider == provider {
             return Ok(self.registry.context.store.task(self.task.id).await?);
         }
 
@@ -127,17 +129,18 @@ impl State {
             now,
         };
         let reassigned = self.registry.context.store.reassign_task(reassign).await;
-        let former = self.task.provider;
+        let former_provider = self.task.provider;
         self.task = reassigned.map_err(|error| self.refused_by_store(myself, error))?;
 
-        // Published here, where concurrent reassignments are serialised and the previous provider
-        // is known.
-        if former != self.task.provider {
-            let told = task_payload(&self.task, Side::Provider);
-            self.registry
-                .context
-                .pubsub
-                .publish(&agent_topic(former), event::TASK_CANCELLED, told);
+        // The event is published here, because concurrent reassignments run one at a time in this
+        // actor and only it knows the previous provider.
+        if former_provider != self.task.provider {
+            let payload = task_payload(&self.task, Side::Provider);
+            self.registry.context.pubsub.publish(
+                &agent_topic(former_provider),
+                event::TASK_CANCELLED,
+                payload,
+            );
         }
 
         self.tell_changed();
@@ -151,17 +154,17 @@ impl State {
         let parties = self.task.parties();
         *self.handle.parties.write() = parties;
         self.readers.retain_mut(|reader| {
-            let stays = reader.who.may_read_stream(&parties);
-            if !stays {
+            let is_authorised = reader.who.may_read_stream(&parties);
+            if !is_authorised {
                 reader.released = true;
                 reader.outlet.close();
             }
-            stays
+            is_authorised
         });
     }
 
-    /// Converts a failed task update to a refusal. A stale epoch or status means that another node
-    /// has claimed the stream.
+    /// Converts a failed task update to an API error. If the store rejected this node's ownership
+    /// or its view of the task's status, another node has taken over the stream.
     fn refused_by_store(&mut self, myself: &ActorRef<Wake>, error: StoreError) -> Refusal {
         if matches!(error, StoreError::Fenced | StoreError::WrongStatus(_)) {
             self.fenced(myself, &error);

@@ -1,15 +1,18 @@
-//! A stream that another node owns: follows the owner, serves local readers and forwards local
-//! requests in order. Unanswered requests go to the next owner. When the owner falls silent this
-//! node may claim the stream, except:
+//! The behaviour of a stream's actor on a *follower*, a node that uses the stream while another
+//! node owns it. The follower subscribes to the owner's chunks, serves local readers, and forwards
+//! local requests in order. Requests without a reply are resent to the next owner.
 //!
-//! * While a claim of its own is in flight: if the earlier one committed last, the node would fence
-//!   itself.
-//! * If nobody here uses the stream: the owner may only be partitioned, and still serving its
-//!   clients.
-//! * If it reaches no other node (`Members::isolated`). It keeps the streams it owns until it is
-//!   fenced.
+//! If the owner stops responding, this node may *claim* the stream, which means taking ownership in
+//! the store. It does not claim the stream in these cases:
 //!
-//! Clients that wait `OWNER_WAIT_MS` for an owner get `owner_unreachable`.
+//! * One of its own claims is still in flight. If the earlier claim committed last, the node would
+//!   invalidate its own ownership.
+//! * Nobody on this node uses the stream. The owner may only be partitioned from this node, and may
+//!   still be serving its clients.
+//! * This node cannot reach any other node (`Members::isolated`). It keeps the streams that it
+//!   already owns until the store rejects its writes.
+//!
+//! A client that has waited `OWNER_WAIT_MS` for an owner gets the error `owner_unreachable`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,16 +36,19 @@ use crate::streams::command::Command;
 const ANSWER_MS: u64 = 1_500;
 /// Delay between attempts to find the owner.
 const LOOK_AGAIN_MS: u64 = 100;
-/// How long clients wait for a stream to get an owner. Longer than detecting a node failure takes.
+/// How long clients wait for a stream to get an owner. This is longer than it takes to detect a
+/// node's failure.
 const OWNER_WAIT_MS: u64 = 9_000;
 /// Grace period for a client to arrive before the stream counts as unused.
 const UNUSED_MS: u64 = 1_000;
-/// How long a node that took the stream over is trusted as owner, against this node's own view.
+/// For how long a node that has announced a takeover is treated as the owner, even if this node
+/// would calculate another owner.
 const FAVOUR_MS: u64 = 3_000;
 
 /// A follower's view of the owner, and its pending requests.
 pub(super) struct Following {
-    /// The current follow attempt. Messages for earlier attempts are ignored.
+    /// The number of the current subscription to the owner. Messages for earlier subscriptions are
+    /// ignored.
     pub follow: u64,
     pub phase: Phase,
     /// Monotonic time at which the phase began.
@@ -50,8 +56,8 @@ pub(super) struct Following {
     /// When the stream last had a responding owner.
     unsettled_since_ms: u64,
     wants_chunks: bool,
-    /// The owner's last seq when it replied. Reads wait for it, so a stale log is not mistaken for
-    /// the whole stream.
+    /// The owner's last seq when it accepted the subscription. Reads wait until the local log has
+    /// reached it, so that an outdated log is not mistaken for the complete stream.
     caught_up_at: u64,
     /// Whether the task is being reloaded because the owner has a newer record.
     awaits_record: bool,
@@ -119,7 +125,8 @@ impl State {
         self.settle_released(myself, self.epoch == 0);
     }
 
-    /// `is_released` if no other node can be holding the stream.
+    /// Like [`Self::settle`]. `is_released` means that no other node can still own the stream, so
+    /// there is no need to ask for a release.
     pub(super) fn settle_released(&mut self, myself: &ActorRef<Wake>, is_released: bool) {
         let now_ms = self.registry.context.environment.monotonic_ms();
         let wanted = self.owner_wanted(now_ms);
@@ -128,8 +135,8 @@ impl State {
             return;
         };
         if following.phase == Phase::Claiming {
-            // Wait for the pending claim: two claims could commit out of order and fence off this
-            // node.
+            // Wait for the pending claim. Two claims could commit out of order, and the store would
+            // then reject this node's writes.
             return;
         }
 
@@ -159,9 +166,9 @@ impl State {
         self.wake_in(myself, LOOK_AGAIN_MS);
     }
 
-    /// Like [`Self::settle`], but stops the actor if the stream is unused here: a claim would take
-    /// it from an owner that may be merely partitioned and still have clients. Returns whether the
-    /// actor stopped.
+    /// Like [`Self::settle`], but stops the actor if nobody on this node uses the stream. A claim
+    /// would take the stream from an owner that may only be partitioned and may still have clients.
+    /// Returns whether the actor stopped.
     fn settle_if_used(&mut self, myself: &ActorRef<Wake>) -> bool {
         let idle_ms = self
             .registry
@@ -241,7 +248,7 @@ impl State {
     /// Handles a node's failure, or possible loss of messages to or from it.
     pub(super) fn gone(&mut self, myself: &ActorRef<Wake>, node: &NodeKey) {
         if self.ending.is_some() {
-            // The news of its erasure may have been lost.
+            // A notification that the task was erased may have been lost.
             let has_conversation = self
                 .task
                 .queue
@@ -293,7 +300,7 @@ impl State {
         let is_due = match following.phase {
             Phase::Looking => phase_ms >= LOOK_AGAIN_MS,
             Phase::Asked(_) => phase_ms >= ANSWER_MS,
-            // The store answers, or fails, in bounded time.
+            // A claim needs no timeout here, because every store call has one.
             Phase::Claiming | Phase::Settled(_) => false,
         };
 
@@ -330,8 +337,8 @@ impl State {
         }
     }
 
-    /// Defers a command that must wait for a settled owner or for catch-up. Returns it if it can
-    /// run now.
+    /// Defers a command that must wait until the owner is known or the log has caught up. Returns
+    /// the command if it can run now.
     pub(super) fn hold(&mut self, myself: &ActorRef<Wake>, command: Command) -> Option<Command> {
         match &mut self.role {
             Role::Owner(owning) if !owning.leaving => Some(command),
@@ -425,7 +432,8 @@ impl State {
                 updated_at,
             } => {
                 if epoch < self.epoch && epoch != 0 {
-                    // A stale owner. The follow request has already given it the newer epoch.
+                    // This owner has been replaced. It learns that from the newer epoch in the
+                    // follow request.
                     self.look_again(myself, now_ms);
                     return;
                 }
@@ -489,8 +497,8 @@ impl State {
         self.count_bytes();
     }
 
-    /// Applies an ended task's final record and last chunks from the store. The owner has nothing
-    /// more to add.
+    /// Applies the final record and the last chunks of an ended task, as read from the store. The
+    /// owner cannot have anything newer.
     pub(super) fn end_read(&mut self, head: StreamHead) {
         self.stored_from = head.first_seq;
         self.go_on_from_store(head.last_seq, head.newest);

@@ -1,8 +1,8 @@
-//! Forwards local requests to a stream's owner in order, and resends them to the next owner until
-//! they are answered.
+//! Forwards local requests, in order, to the node that owns a stream. If the owner changes, the
+//! requests that have no reply yet are resent to the new owner.
 //!
-//! Resending is safe: chunks carry an idempotency key (the follower adds one if the client gave
-//! none), and ends and reassignments are marked as possibly done already.
+//! Resending is safe. Every forwarded chunk has an idempotency key, because this node adds one if
+//! the client gave none. A resent request to end or reassign the task is marked as a retry.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -17,7 +17,7 @@ use crate::streams::INBOX_COMMANDS_MAX;
 use crate::streams::ack::{Ack, AckBatch, Peer};
 use crate::streams::command::Command;
 
-/// A request that has no answer yet.
+/// A forwarded request that has no reply yet.
 pub(super) struct Waiting {
     number: u64,
     request: Request,
@@ -92,7 +92,7 @@ impl State {
         self.send_requests(false);
     }
 
-    /// Sends the requests that were not sent yet, or all, in order.
+    /// Sends the unsent requests in order. If `all` is set, resends the others too.
     pub(super) fn send_requests(&mut self, all: bool) {
         let task = self.task.id;
         let cluster = self.registry.context.cluster.clone();
@@ -129,7 +129,7 @@ impl State {
                 again,
                 request,
             }) {
-                // The session is down; requests are resent once it is restored.
+                // The connection to the owner is down. The requests are resent once it is restored.
                 break;
             }
         }

@@ -1,19 +1,21 @@
-//! Lingers before a large fan-out when the producer pipelines chunks, so that those in flight join
-//! the batch. Consecutive bursts would otherwise never merge, doubling the writes to each reader.
+//! Batches chunks for a stream with many readers. Sending a chunk to all readers (a *fan-out*)
+//! costs one write for each reader. If the producer sends several chunks without waiting for
+//! acknowledgements, the stream waits briefly ("lingers") so that they share one fan-out.
 //!
-//! The largest recent batch stands for the producer's window. Once that many chunks wait, no more
-//! are expected; a linger that went on would leave the readers idle.
+//! The largest recent batch is the estimate of how many chunks the producer keeps in flight. Once
+//! that many chunks are queued, the stream stops waiting, because no more are expected.
 
 use super::State;
 use crate::streams::command::Command;
 
 /// Minimum number of readers for lingering.
 const READERS_MIN: usize = 64;
-/// Divides the duration of a fan-out to give the linger before the next.
+/// The duration of the last fan-out is divided by this number to give the next wait.
 const PART: u64 = 2;
 /// Upper bound on the linger.
 const WAIT_US_MAX: u64 = 5_000;
-/// Smaller batches in a row, after which the producer's window is taken to have shrunk.
+/// After this many smaller batches in a row, the producer is assumed to keep fewer chunks in
+/// flight.
 const ROUNDS: u8 = 8;
 
 /// Tracks how many chunks the producer keeps in flight.
@@ -45,14 +47,15 @@ impl Gathering {
         self.fan_out_us = us;
     }
 
-    /// Whether a linger can pay: the fan-out is large and the producer pipelines.
+    /// Returns whether waiting is worthwhile, which requires many readers and a producer with
+    /// several chunks in flight.
     fn applies(&self, readers: usize) -> bool {
         readers >= READERS_MIN && self.window > 1
     }
 
-    /// Whether more chunks should follow those that wait.
-    fn expects_more(&self, waiting: usize) -> bool {
-        (1..self.window).contains(&waiting)
+    /// Returns whether more chunks are likely to follow the ones that are queued.
+    fn expects_more(&self, queued: usize) -> bool {
+        (1..self.window).contains(&queued)
     }
 
     /// How long to wait for more chunks, in microseconds.
@@ -78,18 +81,18 @@ impl State {
             return;
         }
 
-        let chunks = || self.handle.inbox.count(Command::is_emit);
+        let count_queued_chunks = || self.handle.inbox.count(Command::is_emit);
         let environment = &self.registry.context.environment;
         let begun_us = environment.monotonic_us();
         let wait_us = self.gathering.wait_us();
-        let mut waiting = chunks();
+        let mut queued = count_queued_chunks();
         let mut changed_us = begun_us;
-        while self.gathering.expects_more(waiting) {
+        while self.gathering.expects_more(queued) {
             tokio::task::yield_now().await;
             let now_us = environment.monotonic_us();
-            let more = chunks();
-            if more != waiting {
-                waiting = more;
+            let now_queued = count_queued_chunks();
+            if now_queued != queued {
+                queued = now_queued;
                 changed_us = now_us;
             }
             if now_us - changed_us >= wait_us / 2 || now_us - begun_us >= wait_us {

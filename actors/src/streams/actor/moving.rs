@@ -1,8 +1,9 @@
-//! Moves a stream to the node that its chunks come from, so that a token crosses one link at most.
+//! Moves the ownership of a stream to the node from which its chunks come, so that a chunk travels
+//! between nodes at most once on its way to a reader.
 //!
-//! A stream begins at the node that has stored its task, or else at the node that its id hashes to.
-//! Only the owner decides on a move, and stores it before it lets go. A node that missed the news
-//! reads it from the store.
+//! At first, a stream is owned by the node that stored its task, or else by the node to which the
+//! task's id hashes. Only the owner decides on a move, and it stores that decision before it gives
+//! up the stream. A node that missed the notification reads the decision from the store.
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_with_producer;
@@ -18,8 +19,9 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::span;
 use crate::streams::command::Command;
 
-/// Chunks in a row from one other node after which a stream moves there. A move takes several
-/// commits, which an answer of one chunk is not worth, nor one whose requests a balancer spreads.
+/// A stream moves after this many consecutive chunks from the same other node. A move takes several
+/// commits, which is not worthwhile for a response of one chunk, or if a load balancer spreads the
+/// chunks over several nodes.
 const FIRST_MOVE_AFTER: u64 = 3;
 const MOVE_AGAIN_AFTER: u64 = 64;
 const READ_EVERY_MS: u64 = 500;
@@ -28,7 +30,7 @@ const READ_EVERY_MS: u64 = 500;
 pub(super) struct Producer {
     /// The node that the stream was last moved to.
     pub node: Option<SmolStr>,
-    /// Which node forwarded the latest chunks, and how many.
+    /// The node that forwarded the latest chunks, and the number of consecutive chunks from it.
     streak: Option<(NodeKey, u64)>,
     is_move_due: bool,
     next_read_ms: u64,
@@ -77,13 +79,15 @@ impl Producer {
 }
 
 impl State {
-    /// Hands the stream to `node`. The stream takes no chunk while this waits for the store, so the
-    /// next owner finds no tail in this node's journal.
+    /// Starts to hand the stream over to `node`. The stream accepts no chunk while this waits for
+    /// the store, so the next owner finds none of its chunks left in this node's journal (the
+    /// temporary storage for new chunks).
     pub(super) async fn move_to(&mut self, node: NodeKey) {
         let name = node.to_smolstr();
         let may_move = self.registry.settings.owner == StreamOwner::Producer
             && self.ending.is_none()
-            // An attempt's wish to resume is only in memory until it has written a chunk.
+            // Until an attempt has written a chunk, only this actor knows that the attempt
+            // continues the earlier output. A move would lose that.
             && self.resuming <= self.log.attempt()
             && owner_with_producer(self.task.id, Some(&name), &self.registry.members.borrow().nodes) == Some(&node);
 
@@ -121,8 +125,8 @@ impl State {
         }
     }
 
-    /// Reads the producer's node from the store. Needed when nodes disagree on the owner, perhaps
-    /// because this node has missed a move.
+    /// Reads from the store to which node the stream was moved. This is needed when nodes disagree
+    /// about the owner, perhaps because this node has missed a move.
     pub(super) fn read_producer_node(&mut self) {
         if self.registry.context.environment.monotonic_ms() < self.producer.next_read_ms {
             return;
@@ -148,8 +152,9 @@ impl State {
         });
     }
 
-    /// Takes the store's answer. `known` is what this node believed when it asked; what it has
-    /// learnt since may be newer than `stored`.
+    /// Applies the result of [`Self::read_producer_node`]. `known` is this node's value when the
+    /// read began. If the value has changed since then, it may be newer than `stored` and is not
+    /// overwritten.
     pub(super) fn producer_read(
         &mut self,
         myself: &ActorRef<Wake>,

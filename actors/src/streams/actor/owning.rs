@@ -1,13 +1,17 @@
-//! The owner's side of a stream in a cluster: serving followers and handing over.
+//! The behaviour of a stream's actor on the *owner*, the one node of a cluster that writes the
+//! stream. The owner serves the *followers*, which are the other nodes that use the stream, and
+//! hands the stream over when another node should own it.
 //!
-//! Safety comes from the store, which refuses writes under an old epoch; the handover only makes a
-//! move smooth. A node about to claim asks the others to release the stream and waits at most a
-//! second. The owner stops appending, waits for its pending commits, notifies its followers and
-//! becomes one. It does not wait for clients: new requests are held and forwarded.
+//! Each change of owner increments the stream's *epoch*, and the store rejects ("fences") writes
+//! with an old epoch. That alone keeps the stream correct, and the handover only avoids errors for
+//! clients. A node that is about to take over asks the other nodes to release the stream, and waits
+//! for at most a second. The owner stops appending, waits for its pending commits, notifies its
+//! followers and becomes a follower itself. Requests that arrive in the meantime are deferred and
+//! then forwarded.
 //!
-//! Followers report the newest epoch they know, and the owner rereads the stored epoch when
-//! membership changes or a session is reset. A replaced owner thus finds out even if it never
-//! writes.
+//! Followers report the newest epoch that they know. The owner also rereads the stored epoch when
+//! the cluster's membership changes or a connection between nodes is reset. An owner that was
+//! replaced therefore finds out even if it never writes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -32,11 +36,11 @@ use crate::streams::command::Command;
 /// The owner's followers and handover state.
 #[derive(Default)]
 pub(super) struct Owning {
-    /// The current follow attempt of each node.
+    /// The current subscription of each follower.
     followers: BTreeMap<NodeKey, Follower>,
     /// Whether to hand over the stream once pending appends are committed.
     pub leaving: bool,
-    /// The producer's node, if the stream is handed over to that.
+    /// The next owner, if the stream is being moved to its producer's node.
     pub successor: Option<NodeKey>,
     /// Nodes waiting for `Released`, with their request numbers.
     awaiting_release: Vec<(NodeKey, u64)>,
@@ -51,7 +55,7 @@ struct Follower {
 const CATCH_UP_BYTES: usize = 48 * 1024;
 
 impl Owning {
-    /// Whether `follow` is the node's current follow attempt.
+    /// Returns whether `follow` is the number of the node's current subscription.
     fn has(&self, node: &NodeKey, follow: u64) -> bool {
         self.followers
             .get(node)
@@ -141,7 +145,7 @@ impl State {
         }
     }
 
-    /// Whether to accept chunks that `node` forwards under this follow attempt.
+    /// Returns whether to accept the chunks that `node` forwards under the subscription `follow`.
     pub(super) fn is_follower(&self, node: &NodeKey, follow: u64) -> bool {
         match &self.role {
             Role::Owner(owning) => !owning.leaving && owning.has(node, follow),
@@ -196,8 +200,8 @@ impl State {
             .iter()
             .filter(|(_, follower)| follower.chunks)
         {
-            // Large parts travel alone, since a message between nodes holds only one of the
-            // largest.
+            // Send large chunks separately, because a message between nodes can hold only one chunk
+            // of the maximum size.
             for some in fresh.chunk_by(|one, next| one.weight() + next.weight() <= CATCH_UP_BYTES) {
                 let chunks = some.iter().cloned().map(WireChunk::from).collect();
                 // An unreachable node follows again when it returns.
@@ -245,7 +249,8 @@ impl State {
         };
 
         if matches!(self.role, Role::Follower(_)) {
-            // Fenced off meanwhile: the peer retries with the new owner.
+            // This node has lost ownership in the meantime. The other node retries with the new
+            // owner.
             return;
         }
 
@@ -338,7 +343,7 @@ impl State {
         };
 
         let mut followers = Vec::from_iter(owning.followers);
-        // Tell the successor first, because the other nodes will send it their requests.
+        // Notify the next owner first, because the other nodes will send it their requests.
         followers.sort_by_key(|(node, _)| Some(node) != owning.successor.as_ref());
         for (node, follower) in followers {
             let _gone = self.tell(node, follower.follow, news.clone());

@@ -1,8 +1,9 @@
-//! On the owner: appends the parts that the server has written, such as questions and answers.
+//! Appends the parts that the server itself writes to a stream, such as a task's questions and
+//! their answers. This runs on the node that owns the stream.
 //!
-//! A batch stores these parts with the task's change, and counts them in the task's record. The
-//! owner appends them as soon as it has that record, so they precede the chunks of every later
-//! claim, and no reader finds a record without its parts.
+//! The transaction that changes the task stores these parts separately, and counts them in the
+//! task's record. The owner appends them as soon as it sees that record. They therefore come before
+//! the chunks of any later attempt, and no reader sees the record without its parts.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -21,8 +22,10 @@ impl State {
             && !self.is_leaving()
     }
 
-    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know which text
-    /// it keeps, and a turn must know its size.
+    /// Returns whether [`Self::prepare`] must run before this chunk can be appended. Besides
+    /// missing server parts, the reason can be an incomplete summary of the log. A new attempt
+    /// needs the summary to know which output survives its restart, and a conversation turn needs
+    /// it to enforce its size limit.
     pub(super) fn is_unprepared_for(&self, chunk: &NewChunk) -> bool {
         let needs_summary = || {
             self.task.turn_of().is_some()
@@ -78,7 +81,7 @@ impl State {
             .server_parts(self.task.id, self.log.summary().server_parts)
             .await?;
         if parts.is_empty() {
-            // The task has ended, and that transaction has appended them.
+            // The task has ended, and the transaction that ended it has appended the parts.
             self.send_out().await;
             self.read_again().await;
             return Ok(());
@@ -95,7 +98,7 @@ impl State {
         self.acks.push((self.log.last_seq(), ack));
         self.send_out().await;
 
-        // A failure arrives as `Command::Stored`, like that of any append.
+        // A failure is reported through `StreamCommand::Stored`, as for any other append.
         if let Ok(Ok(seq)) = stored.await {
             self.log.confirm(seq);
             self.show();

@@ -1,10 +1,11 @@
-//! Runs each *pass* over a stream's inbox: in the stream's actor, or in the *feeder* that has just
-//! queued a command.
+//! Decides who processes a stream's queued commands. One round of processing is called a *pass*. A
+//! pass runs either in the stream's actor, or *inline*, in the caller that has just queued a
+//! command. An inline pass saves waking the actor.
 //!
-//! Between passes the state is parked in the stream's handle. Within an [`inline`] scope the feeder
-//! takes the state and polls the pass once, which is enough for nearly every chunk. The actor keeps
-//! the timers, finishes a pass that has to wait and takes the large fan-outs. A panic in a feeder's
-//! pass is raised again in the actor, so that only it crashes.
+//! Between passes, the stream's state is parked in its handle. Within an [`inline`] scope, the
+//! caller takes the state and polls the pass once, which is enough for nearly every chunk. The
+//! actor runs the timers, finishes any pass that has to wait, and handles streams with many
+//! readers. A panic in an inline pass is raised again in the actor, so that only the actor crashes.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -23,19 +24,20 @@ use crate::streams::Handle;
 use crate::streams::command::Command;
 use crate::streams::registry::Registry;
 
-/// A larger fan-out would hold up the feeder, which may serve many connections.
+/// With more readers than this, an inline pass would delay its caller, which may serve many
+/// connections.
 const INLINE_READERS_MAX: usize = 16;
 
 /// A stream's state between passes.
 #[derive(Default)]
 pub(in crate::streams) enum Parked {
-    /// The actor has it, or has ended.
+    /// The actor has taken the state, or has stopped.
     #[default]
     Away,
     Idle(Box<Stream>),
-    /// A feeder's pass that has to wait.
+    /// An inline pass that has to wait, and that the actor will finish.
     Waiting(Pin<Box<dyn Future<Output = Box<Stream>> + Send>>),
-    /// What a feeder's pass panicked with.
+    /// The panic payload of an inline pass.
     Crashed(Box<dyn Any + Send>),
 }
 
@@ -63,8 +65,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Queues a command whatever the inbox holds. A read or a new record seldom has to wait, so the
-    /// caller runs that pass, and must hold no lock.
+    /// Queues a command even if the queue is full. A read or a task update seldom has to wait, so
+    /// it runs inline. The caller must therefore not hold any lock.
     #[allow(clippy::result_large_err, reason = "as for `feed`")]
     pub(in crate::streams) fn send(
         self: &Arc<Self>,
@@ -78,7 +80,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Whether the stream is at rest, and the store has all that was emitted.
+    /// Returns whether the stream is idle and the store has all of its chunks.
     pub(in crate::streams) fn is_flushed(&self) -> bool {
         let Some(parked) = self.parked.try_lock() else {
             return false;
@@ -87,7 +89,7 @@ impl Handle {
             && self.inbox.is_empty()
     }
 
-    /// Has the commands handled that were queued quietly.
+    /// Triggers the processing of commands that were queued without waking the actor.
     pub(in crate::streams) fn prompt(self: &Arc<Self>) {
         if !inline::is_open() {
             self.inbox.wake();
@@ -133,8 +135,8 @@ impl Deferred for Handle {
 
 pub(in crate::streams) struct StreamActor;
 
-/// The actor's hold on its stream. The state ends with the actor, however that ends: readers and
-/// producers get errors, and the next use reopens the stream from the store.
+/// Ties a stream's state to its actor. However the actor stops, the state is dropped. Readers and
+/// producers then get errors, and the next use reopens the stream from the store.
 pub(in crate::streams) struct StreamGuard {
     handle: Arc<Handle>,
     registry: Arc<Registry>,
@@ -143,7 +145,8 @@ pub(in crate::streams) struct StreamGuard {
 }
 
 impl StreamGuard {
-    /// Takes the state, after finishing a feeder's pass. Blocks while one is being polled.
+    /// Takes the state, after finishing an inline pass if one is waiting. Blocks while another
+    /// thread is polling a pass.
     async fn take(&self) -> Option<Box<Stream>> {
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         match parked {
@@ -214,12 +217,13 @@ impl Actor for StreamActor {
             return Ok(());
         };
 
-        // A tick empties the inbox too, because commands that were queued quietly send no wake-up.
+        // A tick also processes the queue, because some commands are queued without waking the
+        // actor.
         Span::Task(guard.handle.task)
             .instrument(stream.state.work(&myself))
             .await;
         match wake {
-            Wake::Work => drop(
+            Wake::Work => {
                 stream
                     .state
                     .registry
@@ -227,8 +231,8 @@ impl Actor for StreamActor {
                     .metrics
                     .wakeups
                     .stream_by_task
-                    .inc(),
-            ),
+                    .inc();
+            }
             Wake::Tick => Span::Task(guard.handle.task).in_scope(|| stream.state.tick(&myself)),
         }
 
@@ -236,7 +240,7 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    /// A feeder's pass that stopped the actor still runs to its end.
+    /// Finishes an inline pass that stopped the actor and then had to wait.
     async fn post_stop(&self, _myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
         drop(guard.take().await);
         Ok(())

@@ -22,17 +22,18 @@ pub fn stall_event(since: Timestamp, is_over: bool) -> (&'static str, Json) {
 impl State {
     /// Notifies readers that the task has stalled or, if `since` is `None`, resumed.
     pub(super) fn stalled(&mut self, since: Option<Timestamp>) {
-        let before = std::mem::replace(&mut self.stalled_since, since);
-        let Some(known) = since
-            .or(before)
-            .filter(|_| before != since && self.ending.is_none())
-        else {
+        let previous = std::mem::replace(&mut self.stalled_since, since);
+        if previous == since || self.ending.is_some() {
+            return;
+        }
+        let Some(stall_start) = since.or(previous) else {
             return;
         };
 
-        let (event, payload) = stall_event(known, since.is_none());
+        let (event, payload) = stall_event(stall_start, since.is_none());
         self.readers.retain_mut(|reader| {
-            // A lagging reader misses the event, and has to go by the chunks that follow.
+            // A reader whose connection is full misses the event. It can tell from later chunks
+            // that the task is running.
             let is_gone = reader.outlet.push(Class::Stream, event, &payload) == Outcome::Gone;
             reader.released |= is_gone;
             !is_gone
@@ -42,12 +43,16 @@ impl State {
 
     /// Notifies a new reader if the task is stalled.
     pub(super) fn tell_stall(&mut self, id: OutletId) {
-        let Some(since) = self.stalled_since.filter(|_| self.ending.is_none()) else {
+        if self.ending.is_some() {
+            return;
+        }
+        let Some(since) = self.stalled_since else {
             return;
         };
+
         if let Some(reader) = self.readers.get_mut(id) {
             let (event, payload) = stall_event(since, false);
-            let _behind_or_gone = reader.outlet.push(Class::Stream, event, &payload);
+            let _ = reader.outlet.push(Class::Stream, event, &payload);
         }
     }
 

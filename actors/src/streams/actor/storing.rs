@@ -1,5 +1,5 @@
-//! Acknowledges chunks directly from the store's commit, without waking the stream's actor. The
-//! actor learns of the commit when it next wakes.
+//! Acknowledges a stream's chunks directly from the callback of the store's commit, without waking
+//! the stream's actor. The actor learns of the commit the next time that it runs.
 
 use std::sync::atomic::Ordering;
 
@@ -18,22 +18,23 @@ impl State {
         let handle = self.handle.clone();
         let registry = self.registry.clone();
         Box::new(move |result| {
-            let is_news = result.is_err();
+            let has_failed = result.is_err();
             let stored = Command::Stored {
                 upto,
                 epoch,
                 result: result.clone(),
             };
 
-            // Push before reading `awaits_store`, so an actor that starts waiting in between finds
-            // the result.
-            let told = if is_news {
+            // Queue the result before reading `awaits_store`, so that an actor that starts to wait
+            // in between finds the result.
+            let queued = if has_failed {
                 handle.inbox.push_always(stored)
             } else {
                 handle.inbox.push_quietly(stored)
             };
 
-            // Acknowledge after the push, so an acknowledged chunk is always readable.
+            // Acknowledge only after queueing the result, so that a later read always finds an
+            // acknowledged chunk.
             let now_ms = registry.context.environment.monotonic_ms();
             let mut batch = AckBatch::default();
             for (seq, ack) in acks {
@@ -59,25 +60,28 @@ impl State {
             }
 
             drop(batch);
-            if told.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
+            if queued.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
                 handle.prompt();
             }
         })
     }
 
-    /// Decides after each batch whether commits wake the actor: only if readers, acknowledgements
-    /// or a handover wait for them, or the buffer is over its limit.
+    /// Decides, after each batch of commands, whether a commit must wake the actor. It must if
+    /// readers, acknowledgements or a change of owner are waiting for the commit, or if the log is
+    /// over its memory limit.
     pub(super) fn note_waiting(&self, myself: &ActorRef<Wake>) {
-        let waits = !self.acks.is_empty()
+        let awaits_commit = !self.acks.is_empty()
             || self.appends_pending > 0
                 && (self.shows_what_is_stored()
                     || self.is_leaving()
                     || self.log.is_over(self.retain()));
-        self.handle.awaits_store.store(waits, Ordering::Release);
-        if waits && !self.handle.inbox.is_empty() {
+        self.handle
+            .awaits_store
+            .store(awaits_commit, Ordering::Release);
+        if awaits_commit && !self.handle.inbox.is_empty() {
             // A result may have arrived before the flag was set. Sending fails only if the actor is
             // stopping.
-            let _ending = myself.send_message(Wake::Work);
+            let _ = myself.send_message(Wake::Work);
         }
     }
 
@@ -90,7 +94,7 @@ impl State {
     ) {
         self.appends_pending -= 1;
         if let Err(error) = result {
-            // A failure under an earlier epoch has already been handled.
+            // A failure from an earlier period of ownership (`epoch`) has already been handled.
             if epoch == self.epoch && self.ending.is_none() && matches!(self.role, Role::Owner(_)) {
                 self.fenced(myself, &error);
             }

@@ -1,4 +1,6 @@
-//! Takes ownership of a stream: resumes from the stored log and serves the pending local requests.
+//! Makes this node the owner of a stream, which is the one node that writes it. Once the store has
+//! confirmed this node's claim to ownership, the actor continues from the stored chunks and runs
+//! the local requests that were waiting for an owner.
 
 use std::sync::atomic::Ordering;
 
@@ -65,8 +67,8 @@ impl State {
         self.examine(myself);
     }
 
-    /// Advances the log to the store's `last_seq`. Chunks of `newest` that are already in memory
-    /// are identical.
+    /// Advances the log to the store's `last_seq`. Any chunk in `newest` that the log already has
+    /// is identical to the log's copy, and is skipped.
     pub(super) fn go_on_from_store(&mut self, last_seq: u64, newest: Vec<Chunk>) {
         let first = newest.first().map_or(last_seq + 1, |chunk| chunk.seq);
         self.log.skip_to(first - 1);
