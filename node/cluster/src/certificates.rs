@@ -20,7 +20,7 @@ use super::tls::NODE_URI;
 const AUTHORITY_DAYS: i64 = 3_650;
 /// Validity of a node certificate.
 const NODE_DAYS: i64 = 1_825;
-/// Tolerance for clocks that run behind.
+/// Certificates are backdated by this much, so that nodes whose clocks are behind accept them.
 const BACKDATED_DAYS: i64 = 1;
 const DAY_MS: i64 = 86_400_000;
 
@@ -40,7 +40,8 @@ pub struct CertificateArguments {
 
 /// Writes the files and returns a summary for the operator.
 ///
-/// Fails on an invalid name, a file that exists or cannot be written, or an unreadable CA key.
+/// Fails if a name is invalid, a file already exists or cannot be written, or the CA key is
+/// unreadable.
 pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, RunError> {
     let CertificateArguments {
         folder,
@@ -60,29 +61,28 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
 
     let files: Vec<_> = nodes
         .iter()
-        .map(|node| {
-            (
-                node,
-                folder.join(format!("{node}.pem")),
-                folder.join(format!("{node}-key.pem")),
-            )
+        .map(|node| NodeFiles {
+            node,
+            certificate: folder.join(format!("{node}.pem")),
+            key: folder.join(format!("{node}-key.pem")),
         })
         .collect();
 
-    if let Some(there) = files
+    if let Some(existing) = files
         .iter()
-        .flat_map(|(_, file, key)| [file, key])
+        .flat_map(|files| [&files.certificate, &files.key])
         .find(|path| path.exists())
     {
         return Err(format!(
             "{} already exists and was not overwritten. Delete the file, or choose another node name.",
-            there.display()
+            existing.display()
         )
         .into());
     }
 
     std::fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    let (ca, ca_key) = (folder.join("ca.pem"), folder.join("ca-key.pem"));
+    let ca = folder.join("ca.pem");
+    let ca_key = folder.join("ca-key.pem");
     let parameters = authority(now)?;
     let key =
         match std::fs::read_to_string(&ca_key) {
@@ -107,17 +107,24 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
 
     // An issuer is identified by its name and key, so it can be rebuilt on each run.
     let issuer = Issuer::new(parameters, key);
-    for (node, file, key_file) in &files {
+    for node_files in &files {
         let key = KeyPair::generate()?;
-        let certificate = of_node(node, san, now)?.signed_by(&key, &issuer)?;
-        write(key_file, &key.serialize_pem())?;
-        write(file, &certificate.pem())?;
+        let certificate = of_node(node_files.node, san, now)?.signed_by(&key, &issuer)?;
+        write(&node_files.key, &key.serialize_pem())?;
+        write(&node_files.certificate, &certificate.pem())?;
     }
 
     Ok(explanation(&ca, &ca_key, &files))
 }
 
-fn explanation(ca: &Path, ca_key: &Path, files: &[(&String, PathBuf, PathBuf)]) -> String {
+/// The paths of one node's certificate and private key.
+struct NodeFiles<'a> {
+    node: &'a str,
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+fn explanation(ca: &Path, ca_key: &Path, files: &[NodeFiles<'_>]) -> String {
     let mut text = format!(
         "Copy {} to every node. Keep {} secret, because anyone with this key can add a node to the \
          cluster.\n",
@@ -125,10 +132,15 @@ fn explanation(ca: &Path, ca_key: &Path, files: &[(&String, PathBuf, PathBuf)]) 
         ca_key.display()
     );
 
-    for (node, file, key) in files {
+    for NodeFiles {
+        node,
+        certificate,
+        key,
+    } in files
+    {
         text += &format!(
             "\nnode {node}:\n  [cluster]\n  node = {:?}\n  ca = {:?}\n  certificate = {:?}\n  key = {:?}\n",
-            node, ca, file, key
+            node, ca, certificate, key
         );
     }
 
@@ -142,11 +154,15 @@ fn authority(now: Timestamp) -> Result<CertificateParams, RunError> {
     Ok(parameters)
 }
 
-fn of_node(node: &str, further: &[String], now: Timestamp) -> Result<CertificateParams, RunError> {
+fn of_node(
+    node: &str,
+    extra_names: &[String],
+    now: Timestamp,
+) -> Result<CertificateParams, RunError> {
     let mut parameters = named(node, now, NODE_DAYS)?;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
 
-    // Either node may dial, so each needs both usages.
+    // A node acts both as a TLS client and as a TLS server.
     parameters.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
@@ -157,7 +173,7 @@ fn of_node(node: &str, further: &[String], now: Timestamp) -> Result<Certificate
         SanType::DnsName(node.try_into()?),
     ];
 
-    for name in further {
+    for name in extra_names {
         parameters
             .subject_alt_names
             .push(match name.parse::<IpAddr>() {

@@ -1,4 +1,5 @@
-//! `[cluster]`: which nodes there are, and how they reach each other.
+//! The `[cluster]` section of the configuration, which says how nodes find and connect to each
+//! other.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -7,7 +8,7 @@ use muster_platform::error::ConfigError;
 use muster_protocol::base::node_key::is_name;
 use serde::{Deserialize, Serialize};
 
-/// Where nodes listen for each other when no port is given.
+/// The port on which a node listens for other nodes if no port is configured.
 pub const DEFAULT_PORT: u16 = 4_100;
 
 /// `[cluster]`
@@ -64,7 +65,7 @@ pub struct ClusterConfig {
 pub struct RedisUrl(String);
 
 impl RedisUrl {
-    /// The URL with its credentials. Use it only to connect.
+    /// Returns the URL including its credentials. Use it only to connect.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
@@ -83,16 +84,14 @@ impl std::fmt::Display for RedisUrl {
             return f.write_str("…");
         };
 
-        let (credentials, place) = rest
-            .rsplit_once('@')
-            .map_or((None, rest), |(credentials, place)| {
-                (Some(credentials), place)
-            });
+        let (redacted_credentials, address) = match rest.rsplit_once('@') {
+            Some((_credentials, address)) => ("…@", address),
+            None => ("", rest),
+        };
 
-        // In a Unix socket URL the password is in the query.
-        let place = place.split(['?', '#']).next().unwrap_or_default();
-        let hidden = if credentials.is_some() { "…@" } else { "" };
-        write!(f, "{scheme}://{hidden}{place}")
+        // The query is removed, because a Unix socket URL has its password there.
+        let address = address.split(['?', '#']).next().unwrap_or_default();
+        write!(f, "{scheme}://{redacted_credentials}{address}")
     }
 }
 
@@ -168,7 +167,8 @@ impl ClusterConfig {
         })
     }
 
-    /// The address announced to peers; `None` without direct links or a concrete address.
+    /// Returns the address to announce to other nodes. Returns `None` if direct connections are
+    /// disabled or no specific address is known.
     #[must_use]
     pub fn advertised(&self) -> Option<String> {
         if self.transport == TransportChoice::Redis {
@@ -181,20 +181,22 @@ impl ClusterConfig {
             .or_else(|| listen.map(|listen| listen.to_string()))
     }
 
-    /// Whether an address learned from a peer may be dialled. Beyond loopback this needs TLS or
-    /// `allow_plaintext`.
+    /// Returns whether this node may connect to an address that it learned from a peer. A
+    /// non-loopback address requires TLS or `allow_plaintext`.
     #[must_use]
-    pub fn may_dial(&self, place: &str) -> bool {
-        is_host_port(place) && (self.has_tls() || self.allow_plaintext || is_loopback(place))
+    pub fn may_dial(&self, address: &str) -> bool {
+        is_host_port(address) && (self.has_tls() || self.allow_plaintext || is_loopback(address))
     }
 
-    /// Whether certificate, key and authority are given.
+    /// Returns whether TLS is configured. Validation ensures that the certificate, key and CA are
+    /// set together.
     #[must_use]
     pub fn has_tls(&self) -> bool {
         self.certificate.is_some()
     }
 
-    /// Fills in every optional setting, so that serializing lists all names.
+    /// Gives every optional setting a value, so that serializing the result lists the names of all
+    /// settings.
     pub fn with_every_setting(self) -> Self {
         Self {
             node: Some(String::new()),
@@ -211,12 +213,12 @@ impl ClusterConfig {
     }
 
     pub fn check(&self) -> Result<(), ConfigError> {
-        let named =
+        let invalid =
             |name: &str, problem: &str| Err(ConfigError(format!("cluster.{name}: {problem}")));
         let names = [("name", Some(&self.name)), ("node", self.node.as_ref())];
         for (setting, name) in names {
             if name.is_some_and(|name| !is_name(name)) {
-                return named(
+                return invalid(
                     setting,
                     "must have 1 to 128 letters, digits, '.', '-' or '_'",
                 );
@@ -224,53 +226,49 @@ impl ClusterConfig {
         }
 
         let listen = self.listen_address()?;
-        for (setting, place) in self
-            .peers
+        let peers = self.peers.iter().map(|peer| ("peers", peer));
+        let dns = self.dns.iter().map(|dns| ("dns", dns));
+        let advertise = self
+            .advertise
             .iter()
-            .map(|peer| ("peers", peer))
-            .chain(self.dns.iter().map(|dns| ("dns", dns)))
-            .chain(
-                self.advertise
-                    .iter()
-                    .map(|advertise| ("advertise", advertise)),
-            )
-        {
-            if !is_host_port(place) {
-                return named(
+            .map(|advertise| ("advertise", advertise));
+        for (setting, address) in peers.chain(dns).chain(advertise) {
+            if !is_host_port(address) {
+                return invalid(
                     setting,
-                    &format!("{place:?} is not HOST:PORT. Use an address such as 10.0.0.1:4100."),
+                    &format!("{address:?} is not HOST:PORT. Use an address such as 10.0.0.1:4100."),
                 );
             }
         }
 
         if (!self.peers.is_empty() || self.dns.is_some()) && !self.is_clustered() {
-            return named(
+            return invalid(
                 "listen",
                 "is required when `cluster.peers` or `cluster.dns` is set",
             );
         }
 
         if self.transport == TransportChoice::Redis && self.redis_url.is_none() {
-            return named(
+            return invalid(
                 "redis_url",
                 "is required when `cluster.transport = \"redis\"`",
             );
         }
 
         if self.redis_url.is_some() && !self.is_clustered() {
-            return named(
+            return invalid(
                 "redis_url",
                 "applies only to a node in a cluster: set `cluster.listen`, or `cluster.transport = \"redis\"`",
             );
         }
 
-        let tls = [
+        let tls_files_set = [
             self.ca.is_some(),
             self.certificate.is_some(),
             self.key.is_some(),
         ];
-        if tls.contains(&true) && tls.contains(&false) {
-            return named(
+        if tls_files_set.contains(&true) && tls_files_set.contains(&false) {
+            return invalid(
                 "ca",
                 "`cluster.ca`, `cluster.certificate` and `cluster.key` must be set together",
             );
@@ -281,7 +279,7 @@ impl ClusterConfig {
             && self.dns.is_none()
             && self.peers.iter().all(|peer| is_loopback(peer));
         if is_direct && !self.has_tls() && !self.allow_plaintext && !is_local {
-            return named(
+            return invalid(
                 "certificate",
                 "links between machines require TLS. Set `cluster.ca`, `cluster.certificate` and \
                  `cluster.key` to the files that `muster cluster cert` creates. On a trusted private \
@@ -290,43 +288,43 @@ impl ClusterConfig {
         }
 
         if self.heartbeat_ms < 100 {
-            return named("heartbeat_ms", "must be at least 100");
+            return invalid("heartbeat_ms", "must be at least 100");
         }
 
         if self.heartbeat_ms > self.suspect_after_ms / 2 {
-            return named(
+            return invalid(
                 "heartbeat_ms",
                 "must be at most half of `cluster.suspect_after_ms`",
             );
         }
 
         if self.down_after_ms <= self.suspect_after_ms {
-            return named(
+            return invalid(
                 "down_after_ms",
                 "must be greater than `cluster.suspect_after_ms`",
             );
         }
 
         if self.down_after_ms > 600_000 {
-            return named("down_after_ms", "must be at most 600000");
+            return invalid("down_after_ms", "must be at most 600000");
         }
         Ok(())
     }
 }
 
-/// Whether this is HOST:PORT; an IPv6 address is in brackets.
+/// Returns whether `text` has the form HOST:PORT. An IPv6 address must be in brackets.
 fn is_host_port(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| {
-        let host_fits = host.starts_with('[') == host.ends_with(']')
+        let is_valid_host = host.starts_with('[') == host.ends_with(']')
             && (host.starts_with('[') || !host.contains(':'))
             && !host.contains(char::is_whitespace);
-        !host.is_empty() && host_fits && port.parse::<u16>().is_ok_and(|port| port > 0)
+        !host.is_empty() && is_valid_host && port.parse::<u16>().is_ok_and(|port| port > 0)
     })
 }
 
-/// Whether HOST:PORT is loopback, without resolving it.
-fn is_loopback(place: &str) -> bool {
-    let host = place.rsplit_once(':').map_or(place, |(host, _)| host);
+/// Returns whether a HOST:PORT address is a loopback address, without a DNS lookup.
+fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let ip = host
         .trim_start_matches('[')
         .trim_end_matches(']')

@@ -1,13 +1,15 @@
-//! Adapter for ractor_cluster, which carries frames over established connections.
+//! The adapter for the ractor_cluster crate, which carries frames over the direct connections
+//! between nodes.
 //!
-//! Connections arrive authenticated and past the handshake (see [`crate::links::connections`]), one
-//! per pair of processes, so ractor_cluster's own handshake and its election among duplicates
-//! decide nothing. Its own networking is disabled: it never dials, and its listener is on loopback
-//! and requires a certificate from a CA whose key was discarded.
+//! A connection reaches this module only after Muster's own handshake has authenticated it (see
+//! [`crate::links::connections`]), and there is only one connection for each pair of processes. The
+//! handshake of ractor_cluster and its choice among duplicate connections therefore have no effect.
+//! Its own networking is disabled too: it never connects to anyone, and its listener is on loopback
+//! and requires a certificate from a CA whose key has been discarded.
 //!
-//! The relay, which receives frames, is the only actor that other nodes can reach. Each frame is
-//! prefixed with its connection id, so the sender is identified by the connection and not by the
-//! frame's content.
+//! Each node has one *relay* actor, which receives all frames and is the only actor that other
+//! nodes can reach. Every frame is prefixed with the id of its connection, so the connection
+//! identifies the sender, regardless of what the frame says.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -29,25 +31,25 @@ use tokio_util::sync::CancellationToken;
 use super::stream::{Io, Line};
 use super::tls;
 
-/// The process group by which a node's relay is found.
+/// The name of the ractor process group through which a node's relay is found.
 const RELAY_GROUP: &str = "muster.cluster.relay";
 /// Size of the connection id that precedes each frame.
 const PREFIX_BYTES: usize = 8;
 
-/// One connection to a process of another node.
+/// A direct connection to one process of another node.
 pub struct Connection {
-    /// Chosen at random by the dialling side; known to both.
+    /// A random id. The side that opened the connection chooses it, and both sides know it.
     pub id: u64,
     pub peer: NodeKey,
-    /// Cancel to close the connection.
+    /// Cancelling this token closes the connection.
     pub cut: CancellationToken,
-    /// Cancelled once the connection is fully closed.
+    /// This token is cancelled once the connection is fully closed.
     pub gone: CancellationToken,
     relay: Mutex<Option<ActorRef<RelayFrame>>>,
 }
 
 impl Connection {
-    /// A connection that is not open yet.
+    /// Creates a connection that is not open yet.
     pub fn new(id: u64, peer: NodeKey) -> Arc<Self> {
         Arc::new(Self {
             id,
@@ -63,8 +65,8 @@ impl Connection {
         self.relay.lock().is_some()
     }
 
-    /// Queues a frame; `false` if the connection is not open. Only the session's window bounds this
-    /// queue.
+    /// Queues a frame. Returns `false` if the connection is not open. The queue has no limit of its
+    /// own, so the caller's flow control must bound it.
     pub fn send(&self, frame: &Bytes) -> bool {
         let Some(relay) = self.relay.lock().clone() else {
             return false;
@@ -76,7 +78,7 @@ impl Connection {
     }
 }
 
-/// The connection's name in ractor_cluster.
+/// Returns the name by which ractor_cluster knows a connection.
 fn label(id: u64) -> String {
     format!("{id:016x}")
 }
@@ -87,12 +89,12 @@ fn id_of(label: &str) -> Option<u64> {
 
 /// Receives connection events and incoming frames.
 pub trait Watcher: Send + Sync + 'static {
-    /// Frames can be sent.
+    /// Called when frames can be sent on the connection.
     fn opened(&self, connection: &Arc<Connection>);
     fn closed(&self, connection: &Arc<Connection>);
-    /// ractor_cluster has stopped, which is fatal for the node.
+    /// Called if ractor_cluster has stopped, which is fatal for the node.
     fn failed(&self);
-    /// A frame was received.
+    /// Called for each received frame.
     fn frame(&self, connection: &Arc<Connection>, frame: Bytes);
 }
 
@@ -107,8 +109,8 @@ struct Connections {
     me: NodeKey,
 }
 
-/// The ractor_cluster node name. It includes the incarnation, so a restarted process counts as a
-/// new node.
+/// Returns the node's name in ractor_cluster. The name includes the incarnation (the start time of
+/// the process), so that a restarted process counts as a new node.
 fn node_name(key: &NodeKey) -> String {
     format!("{}.{}", key.name, key.incarnation)
 }
@@ -116,11 +118,11 @@ fn node_name(key: &NodeKey) -> String {
 impl Fabric {
     /// Starts ractor_cluster and the relay.
     pub async fn start(
-        me: &NodeKey,
+        local_node: &NodeKey,
         cluster: &str,
-        watcher: Arc<dyn Watcher>,
+        listener: Arc<dyn Watcher>,
     ) -> Result<Self, RunError> {
-        let name = node_name(me);
+        let name = node_name(local_node);
         let server = NodeServer::new(
             0,
             // The cookie need not be secret: connections are already authenticated.
@@ -130,31 +132,27 @@ impl Fabric {
             Some(IncomingEncryptionMode::Tls(tls::reject_all_acceptor()?)),
             Some(NodeConnectionMode::Isolated),
         )
-        // Only authenticated nodes send frames, each within its own
-        // `limits.cluster_message_bytes_max`.
+        // No frame size limit is needed here. Only authenticated nodes send frames, and each sender
+        // applies its own `limits.cluster_message_bytes_max`.
         .with_max_inbound_frame_size(u32::MAX.into())
         .with_listen_addr(IpAddr::V4(Ipv4Addr::LOCALHOST));
 
         let connections = Arc::new(Connections {
             by_id: Mutex::new(HashMap::new()),
-            watcher,
-            me: me.clone(),
+            watcher: listener,
+            me: local_node.clone(),
         });
-        let (relay, relay_ends) = Actor::spawn(
-            None,
-            Relay {
-                connections: connections.clone(),
-            },
-            (),
-        )
-        .await?;
+        let relay = Relay {
+            connections: connections.clone(),
+        };
+        let (relay, relay_handle) = Actor::spawn(None, relay, ()).await?;
 
         ractor::pg::join(RELAY_GROUP.to_owned(), vec![relay.get_cell()]);
-        let (server, server_ends) = Actor::spawn(None, server, ()).await?;
+        let (server, server_handle) = Actor::spawn(None, server, ()).await?;
         let watched = connections.clone();
         runtime::spawn(async move {
-            // Neither stops during normal operation.
-            let _ended = futures_util::future::select(relay_ends, server_ends).await;
+            // Neither actor stops during normal operation.
+            let _ = futures_util::future::select(relay_handle, server_handle).await;
             watched.watcher.failed();
         });
 
@@ -169,15 +167,16 @@ impl Fabric {
         })
     }
 
-    /// Opens a connection over `io`. The watcher gets the outcome, and always a final `closed`.
+    /// Starts using `io` as the byte stream of a connection. The listener is notified if the
+    /// connection opens, and is always notified when it closes.
     pub fn open(&self, connection: &Arc<Connection>, io: Io, was_accepted: bool) {
         self.connections
             .by_id
             .lock()
             .insert(connection.id, connection.clone());
-        let line = Line::new(io, label(connection.id), connection.cut.clone());
+        let stream = Line::new(io, label(connection.id), connection.cut.clone());
         let message = NodeServerMessage::ConnectionOpenedExternal {
-            stream: Box::new(line),
+            stream: Box::new(stream),
             is_server: was_accepted,
         };
         if self.server.cast(message).is_err() {
@@ -192,18 +191,18 @@ impl Connections {
             return;
         };
 
-        let expected = node_name(&connection.peer);
-        let claimed = session.peer_name.as_ref().map(|name| name.name.as_str());
+        let expected_name = node_name(&connection.peer);
+        let claimed_name = session.peer_name.as_ref().map(|name| name.name.as_str());
         let relay = remote_relay(session.node_id);
         let is_expected =
-            claimed.is_some_and(|name| name.split('@').next() == Some(expected.as_str()));
+            claimed_name.is_some_and(|name| name.split('@').next() == Some(expected_name.as_str()));
         match relay {
             Some(relay) if is_expected && connection.peer != self.me => {
                 *connection.relay.lock() = Some(relay);
                 self.watcher.opened(&connection);
             }
             _ => {
-                tracing::warn!(peer = %connection.peer, claimed, "closing the connection to another node, because that node identified itself with \
+                tracing::warn!(peer = %connection.peer, claimed = claimed_name, "closing the connection to another node, because that node identified itself with \
                  an unexpected name");
                 connection.cut.cancel();
             }
@@ -225,14 +224,14 @@ impl Connections {
     }
 }
 
-/// The relay of the node at the other end of a session.
+/// Returns the relay of the node at the other end of a ractor_cluster session.
 fn remote_relay(session: u64) -> Option<ActorRef<RelayFrame>> {
     let members = ractor::pg::get_members(&RELAY_GROUP.to_owned());
-    let is_there =
+    let is_in_session =
         |id: ActorId| matches!(id, ActorId::Remote { node_id, .. } if node_id == session);
     members
         .into_iter()
-        .find(|cell| is_there(cell.get_id()))
+        .find(|cell| is_in_session(cell.get_id()))
         .map(ActorRef::from)
 }
 
@@ -300,7 +299,8 @@ impl Actor for Relay {
     ) -> Result<(), ActorProcessingErr> {
         if bytes.len() > PREFIX_BYTES {
             let connection = self.connections.get(bytes.get_u64());
-            if let Some(connection) = connection.filter(|connection| !connection.cut.is_cancelled())
+            if let Some(connection) = connection
+                && !connection.cut.is_cancelled()
             {
                 self.connections.watcher.frame(&connection, bytes);
             }

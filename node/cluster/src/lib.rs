@@ -1,12 +1,13 @@
-//! Links between the nodes of a cluster. Only this crate uses ractor_cluster and Redis.
+//! The connections between the nodes of a cluster. This is the only crate that uses ractor_cluster
+//! and Redis.
 //!
 //! # Layout
-//! From the lowest layer up:
-//! * [`config`], [`certificates`], `tls`: settings and mutual TLS
-//! * `stream`, `fabric`: frames over direct connections, through ractor_cluster
-//! * [`transport`], [`redis`]: the fallback transport
-//! * [`links`]: discovery, handshake, sessions, membership and routing; implements the actors'
-//!   cluster port
+//! The layers are listed from the bottom up:
+//! * [`config`], [`certificates`] and `tls` contain the settings and set up mutual TLS.
+//! * `stream` and `direct_transport` send frames over direct connections, using ractor_cluster.
+//! * [`transport`] and [`redis`] carry frames between nodes that cannot connect directly.
+//! * [`links`] finds other nodes, tracks membership and delivers messages in order. It implements
+//!   the `Cluster` trait of the `actors` crate.
 
 pub mod certificates;
 pub mod config;
@@ -34,8 +35,8 @@ use self::redis::Redis;
 use self::tls::load_certificates;
 use self::transport::Transport;
 
-/// The node name and incarnation that identify this process. Fails if the hostname is needed and is
-/// not a valid node name.
+/// Returns the node name and incarnation (start time) that identify this process. Fails if the name
+/// comes from the host name and is not a valid node name.
 pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<NodeKey, ConfigError> {
     let name = match &config.node {
         Some(name) => name.clone(),
@@ -54,11 +55,11 @@ pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<Nod
     })
 }
 
-/// Binds the cluster listener. No peer is accepted until the cluster is started through its port.
+/// Binds the listener for other nodes. No peer is accepted until the caller starts the cluster.
 /// `secret` is the shared secret that the Redis transport needs.
 ///
 /// # Errors
-/// The configuration cannot be used, or the address cannot be listened on.
+/// Fails if the configuration is invalid or the address cannot be bound.
 pub async fn open(
     config: &ClusterConfig,
     secret: Option<String>,
@@ -66,11 +67,14 @@ pub async fn open(
     environment: &Environment,
     metrics: ClusterMetrics,
 ) -> Result<Arc<Nodes>, RunError> {
-    let me = identity(config, environment)?;
+    let local_node = identity(config, environment)?;
     let tls = load_certificates(config)?;
-    let address = config
-        .listen_address()?
-        .filter(|_| config.transport == TransportChoice::Auto);
+    let configured_address = config.listen_address()?;
+    let address = if config.transport == TransportChoice::Auto {
+        configured_address
+    } else {
+        None
+    };
     let listener = match address {
         Some(address) => Some(
             bind(&address.to_string())
@@ -85,7 +89,7 @@ pub async fn open(
             url: url.reveal(),
             secret: secret.as_deref(),
             limits,
-            me: &me,
+            me: &local_node,
             environment,
             metrics: metrics.redis.clone(),
         })?) as Arc<dyn Transport>),
@@ -93,7 +97,7 @@ pub async fn open(
     };
 
     let parts = Parts {
-        me,
+        me: local_node,
         config: config.clone(),
         limits: limits.clone(),
         environment: environment.clone(),
@@ -101,7 +105,7 @@ pub async fn open(
         fallback,
     };
 
-    let begin = Box::new(move |nodes: Arc<Nodes>| {
+    let on_start = Box::new(move |nodes: Arc<Nodes>| {
         if let Some(fallback) = &nodes.fallback {
             fallback.start(Arc::new(nodes.clone()));
         }
@@ -118,10 +122,11 @@ pub async fn open(
         nodes.tasks.spawn(nodes.clone().run_ticks());
     });
 
-    let nodes = Nodes::new(parts, begin).await?;
+    let nodes = Nodes::new(parts, on_start).await?;
     if let Some(address) = address {
         let fabric = Fabric::start(&nodes.me, &nodes.cluster, Arc::new(nodes.clone())).await?;
-        let _only_once = nodes.fabric.set(fabric);
+        // The cell is still empty, so this cannot fail.
+        let _ = nodes.fabric.set(fabric);
         tracing::info!(%address, node = %nodes.me, cluster = %nodes.cluster, "listening for other nodes");
     }
     Ok(nodes)

@@ -1,5 +1,6 @@
-//! The byte stream under a link. It can be aborted from outside, because a ractor_cluster session
-//! whose peer hangs frees neither its socket nor its queue.
+//! The byte stream of a connection between two nodes, wrapped so that it can be aborted from
+//! outside. This is needed because ractor_cluster releases neither the socket nor the send queue
+//! while the peer hangs.
 
 use std::io;
 use std::pin::Pin;
@@ -10,10 +11,10 @@ use ractor_cluster::{BoxRead, BoxWrite, ClusterBidiStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// A connected stream of either kind.
+/// A connected stream, with or without TLS.
 pub type Io = Box<dyn Duplex>;
 
-/// Adapts a stream for ractor_cluster.
+/// An abortable stream in the form that ractor_cluster needs.
 pub struct Line {
     io: Io,
     label: String,
@@ -21,24 +22,29 @@ pub struct Line {
 }
 
 impl Line {
-    /// I/O fails once `cut` is cancelled. `label` names the connection in ractor_cluster.
-    pub fn new(io: Io, label: String, cut: CancellationToken) -> Self {
-        Self { io, label, cut }
+    /// Wraps a stream, so that all I/O fails once `abort` is cancelled. `label` is the connection's
+    /// name in ractor_cluster.
+    pub fn new(io: Io, label: String, abort: CancellationToken) -> Self {
+        Self {
+            io,
+            label,
+            cut: abort,
+        }
     }
 }
 
 impl ClusterBidiStream for Line {
     fn split(self: Box<Self>) -> (BoxRead, BoxWrite) {
         let (reader, writer) = tokio::io::split(self.io);
-        let half = |cut: CancellationToken| Box::pin(cut.cancelled_owned());
+        let abort_future = |abort: CancellationToken| Box::pin(abort.cancelled_owned());
         let reader = Half {
             inner: reader,
-            cut: half(self.cut.clone()),
+            cut: abort_future(self.cut.clone()),
         };
 
         let writer = Half {
             inner: writer,
-            cut: half(self.cut),
+            cut: abort_future(self.cut),
         };
         (Box::new(reader), Box::new(writer))
     }

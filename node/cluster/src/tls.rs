@@ -1,9 +1,9 @@
 //! Mutual TLS between nodes: both ends present a certificate signed by the cluster's CA.
 //!
-//! The CA is private to the cluster, so its signature proves membership. Addresses change and are
-//! not checked. A certificate that names nodes (`muster://node/NAME`, as written by
-//! `muster cluster cert`) is valid only for those. One that names none, such as a shared
-//! certificate, is valid for any node.
+//! The CA is private to the cluster, so its signature proves membership. Addresses are not checked,
+//! because they can change. A certificate that contains node names (`muster://node/NAME`, as
+//! written by `muster cluster cert`) is valid only for those nodes. A certificate without node
+//! names, such as a shared certificate, is valid for any node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::config::ClusterConfig;
 /// Prefix of the URI that names a node in a certificate.
 pub const NODE_URI: &str = "muster://node/";
 
-/// Both ends of TLS between nodes.
+/// The server and client sides of TLS between nodes.
 #[derive(Clone)]
 pub struct Tls {
     pub acceptor: TlsAcceptor,
@@ -35,7 +35,7 @@ pub struct Tls {
 /// Reloads [`Tls`] when its files change, so that certificates can be rotated without a restart.
 pub type Certificates = Reloading<Tls>;
 
-/// Like [`Tls::load`], and also follows changes of the files.
+/// Like [`Tls::load`], but also reloads the certificates when their files change.
 pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificates>>, ConfigError> {
     let (Some(ca), Some(certificate), Some(key)) = (&config.ca, &config.certificate, &config.key)
     else {
@@ -62,16 +62,16 @@ impl Tls {
             return Ok(None);
         };
 
-        let failed =
-            |what: &Path, error: String| ConfigError(format!("{}: {error}", what.display()));
+        let file_error =
+            |file: &Path, error: String| ConfigError(format!("{}: {error}", file.display()));
         let roots = Arc::new(trusted(ca).map_err(ConfigError)?);
         let chain = certificates(certificate).map_err(ConfigError)?;
-        let secret =
-            PrivateKeyDer::from_pem_file(key).map_err(|error| failed(key, error.to_string()))?;
-        let server = server(roots.clone(), chain.clone(), secret.clone_key());
-        let server = server.map_err(|error| failed(certificate, error.to_string()))?;
-        let client =
-            client(roots, chain, secret).map_err(|error| failed(certificate, error.to_string()))?;
+        let private_key = PrivateKeyDer::from_pem_file(key)
+            .map_err(|error| file_error(key, error.to_string()))?;
+        let server = server(roots.clone(), chain.clone(), private_key.clone_key());
+        let server = server.map_err(|error| file_error(certificate, error.to_string()))?;
+        let client = client(roots, chain, private_key)
+            .map_err(|error| file_error(certificate, error.to_string()))?;
         Ok(Some(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
             connector: TlsConnector::from(Arc::new(client)),
@@ -171,8 +171,8 @@ pub fn is_valid_for_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
     nodes.peek().is_none() || nodes.any(|name| name == node)
 }
 
-/// An acceptor that rejects every client: it requires a certificate from a CA whose key is
-/// discarded here.
+/// Returns an acceptor that rejects every client. It requires a certificate from a CA whose key
+/// this function discards.
 pub fn reject_all_acceptor() -> Result<TlsAcceptor, RunError> {
     let mut authority = CertificateParams::new(Vec::new())?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -1,4 +1,5 @@
-//! The interface of a fallback transport, for nodes without a direct link.
+//! The interface of a fallback transport, such as Redis, which carries frames between nodes that
+//! have no direct connection.
 //!
 //! A transport treats frames as opaque and may lose, duplicate, delay or reorder them. The session
 //! (`muster_protocol::cluster::session`) restores order and reliability.
@@ -16,14 +17,16 @@ pub trait Transport: Send + Sync + 'static {
     /// The transport's name, for operators.
     fn name(&self) -> &'static str;
 
-    /// Starts delivering this node's frames and broadcasts to `inbound`. Called once, before any send.
+    /// Starts delivering this node's frames and all broadcasts to `inbound`. This is called once,
+    /// before anything is sent.
     fn start(&self, inbound: Arc<dyn Inbound>);
 
-    /// Connection counter; a change means that frames in flight may be lost. `None` while the transport is down.
+    /// Returns the number of the current connection, or `None` while the transport is down. If the
+    /// number changes, frames that were in flight may have been lost.
     fn connection(&self) -> Option<u64>;
 
-    /// Queues a frame without blocking. `false` if the transport is down or its bounded queue is full; the caller
-    /// retries later.
+    /// Queues a frame without blocking. Returns `false` if the transport is down or its queue is
+    /// full, in which case the caller retries later.
     fn send(&self, to: &NodeKey, frame: Bytes) -> bool;
 
     /// Like [`Self::send`], but broadcasts to all nodes, for discovery.

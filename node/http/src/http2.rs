@@ -1,9 +1,9 @@
-//! HTTP/2, negotiated by ALPN only, so the protocol is never guessed from a connection's first
-//! bytes.
+//! Support for HTTP/2. It is used only if TLS negotiates it (ALPN), so the protocol is never
+//! guessed from a connection's first bytes.
 //!
-//! Many requests share a connection, so what would cut off an HTTP/1.1 connection ends only one
-//! request's task and stream. A browser tab that stops reading its event stream does not affect the
-//! others.
+//! Many requests share one connection. A timeout that would close an HTTP/1.1 connection therefore
+//! ends only the task and stream of one request. For example, a browser tab that stops reading its
+//! event stream does not affect other tabs.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -26,7 +26,8 @@ use parking_lot::Mutex;
 
 use crate::write_timeout::ConnectionAbort;
 
-/// Response bytes passed to the connection at a time, ahead of what the peer has read.
+/// A response body is passed to the connection in pieces of this size, so that progress is visible
+/// while the client reads.
 const PORTION_BYTES: usize = 16 * 1024;
 /// Send buffer size per response.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
@@ -36,8 +37,8 @@ const RESETS_WAITING_MAX: usize = 20;
 /// Bound on streams reset for the peer's protocol errors; exceeding it closes the connection.
 const RESETS_FOR_ERRORS_MAX: usize = 256;
 
-/// An eighth of the connection's window, so that lines of chunks that wait for their rate do not
-/// hold up other bodies.
+/// The flow control window of one request. It is an eighth of the connection's window, so that a
+/// rate-limited upload of chunks does not block the bodies of other requests.
 const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 
 #[must_use]
@@ -54,8 +55,8 @@ pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
     builder
 }
 
-/// Rewrites a request to its HTTP/1.1 form, with the host in the header. The error is the status to
-/// answer with.
+/// Rewrites a request to its HTTP/1.1 form, which has the host in a header. The error is the status
+/// to respond with.
 pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B>, StatusCode> {
     // HTTP/2 clients send each cookie as a header of its own.
     let cookies: Vec<_> = request
@@ -89,8 +90,8 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
     Ok(request)
 }
 
-/// Strips the body from a HEAD response, which the connection would otherwise send, and keeps its
-/// length.
+/// Removes the body from a HEAD response but keeps its length. The connection would otherwise send
+/// the body.
 #[must_use]
 pub fn head_alone(response: Response<Body>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
@@ -102,26 +103,27 @@ pub fn head_alone(response: Response<Body>) -> Response<Body> {
     Response::from_parts(head, Body::empty())
 }
 
-/// Tracks whether the peer is reading a response.
+/// Tracks whether the client is reading a response.
 #[derive(Default)]
 struct WriteProgress {
-    /// Set while a portion is pending and the connection has not polled for the next.
+    /// Whether a piece has been passed to the connection, and the connection has not asked for the
+    /// next piece yet.
     waits: AtomicBool,
     portions: AtomicU64,
 }
 
 impl WriteProgress {
-    /// Resolves after one to two times `timeout` without progress.
+    /// Resolves once there has been no progress for between one and two times `timeout`.
     async fn stalled(&self, timeout: Duration) {
-        let mut before = None;
+        let mut blocked_at_piece = None;
         loop {
             tokio::time::sleep(timeout).await;
-            let portions = self.portions.load(Ordering::Relaxed);
-            let waits = self.waits.load(Ordering::Relaxed);
-            if waits && before == Some(portions) {
+            let pieces_sent = self.portions.load(Ordering::Relaxed);
+            let is_blocked = self.waits.load(Ordering::Relaxed);
+            if is_blocked && blocked_at_piece == Some(pieces_sent) {
                 return;
             }
-            before = waits.then_some(portions);
+            blocked_at_piece = is_blocked.then_some(pieces_sent);
         }
     }
 }
@@ -132,8 +134,8 @@ struct Next {
     taking: Arc<WriteProgress>,
 }
 
-/// Runs each stream's request in a task. Aborting the request ends the task, which resets the
-/// stream.
+/// Runs each request in its own tokio task. Aborting the request ends the task, which resets the
+/// HTTP/2 stream.
 #[derive(Clone)]
 pub struct Tasks {
     next: Arc<Mutex<Option<Next>>>,
@@ -153,13 +155,13 @@ impl Tasks {
     /// Associates this request with the next spawned task. This relies on the connection calling
     /// the service immediately before the executor.
     #[must_use]
-    pub fn announce(&self, cut: Arc<ConnectionAbort>) -> Answering {
-        let taking = Arc::<WriteProgress>::default();
+    pub fn announce(&self, abort: Arc<ConnectionAbort>) -> Answering {
+        let progress = Arc::<WriteProgress>::default();
         *self.next.lock() = Some(Next {
-            cut,
-            taking: taking.clone(),
+            cut: abort,
+            taking: progress.clone(),
         });
-        Answering(taking)
+        Answering(progress)
     }
 }
 
@@ -169,7 +171,11 @@ where
     F::Output: Send + 'static,
 {
     fn execute(&self, future: F) {
-        let Some(Next { cut, taking }) = self.next.lock().take() else {
+        let Some(Next {
+            cut: abort,
+            taking: progress,
+        }) = self.next.lock().take()
+        else {
             runtime::spawn(future);
             return;
         };
@@ -178,19 +184,19 @@ where
         runtime::spawn(async move {
             tokio::select! {
                 _ended = future => {}
-                () = cut.done() => {}
-                () = taking.stalled(timeout) => cut.stalled(),
+                () = abort.done() => {}
+                () = progress.stalled(timeout) => abort.stalled(),
             }
         });
     }
 }
 
-/// Feeds a response body to the connection at the peer's pace.
+/// Passes a response body to the connection in small pieces, and records the progress.
 pub struct Answering(Arc<WriteProgress>);
 
 impl Answering {
     pub fn portions(self, body: Body) -> Body {
-        // An empty body stays unwrapped, so that no DATA frame is sent.
+        // An empty body is not wrapped, so that no DATA frame is sent.
         if body.is_end_stream() {
             body
         } else {
@@ -228,11 +234,11 @@ impl HttpBody for Portions {
             }
         }
 
-        let bytes = self.rest.len().min(PORTION_BYTES);
-        let portion = self.rest.split_to(bytes);
+        let length = self.rest.len().min(PORTION_BYTES);
+        let piece = self.rest.split_to(length);
         self.taking.portions.fetch_add(1, Ordering::Relaxed);
         self.taking.waits.store(true, Ordering::Relaxed);
-        Poll::Ready(Some(Ok(Frame::data(portion))))
+        Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {

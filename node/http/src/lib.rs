@@ -1,14 +1,15 @@
-//! HTTP/1.1 and HTTP/2 on one connection, with its timeouts. A [`connection::Handler`] answers the
-//! requests.
+//! Serves HTTP/1.1 or HTTP/2 on one connection, with timeouts. A [`connection::Handler`] produces
+//! the responses.
 //!
 //! The handler is a trait object, so hyper's generic code is compiled here, and not again when a
 //! route changes.
 //!
 //! # Layout
-//! * [`tcp`]: the listener and its streams
-//! * [`read_timeout`], [`write_timeout`]: what ends a connection whose peer is silent, or does not
-//!   read
-//! * [`connection`]: serves a stream; `http2` has what only that version needs
+//! * [`tcp`] accepts connections.
+//! * [`read_timeout`] closes a connection whose client sends nothing.
+//! * [`write_timeout`] closes a connection whose client does not read.
+//! * [`connection`] serves the requests of one connection.
+//! * `http2` contains the code that only HTTP/2 needs.
 
 pub mod connection;
 mod http2;
@@ -19,7 +20,7 @@ pub mod write_timeout;
 use axum::body::Body;
 use http::{Response, StatusCode};
 
-/// A response that has only a status.
+/// Returns a response that has a status but no body.
 #[must_use]
 pub fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());

@@ -1,6 +1,7 @@
-//! Header and idle timeouts. A request head must arrive quickly once it has begun. The idle timeout
-//! between requests is longer than load balancers' keep-alive, so that they do not reuse a
-//! connection that was just closed.
+//! Timeouts for request headers and for idle connections. Once a request's head (its request line
+//! and headers) has begun, the rest must arrive quickly. The idle timeout between requests is
+//! longer than the keep-alive time of load balancers, so that they do not reuse a connection that
+//! the server has just closed.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,13 +18,13 @@ use tokio::time::Sleep;
 /// A connection's activity, updated by its reader and its requests.
 #[derive(Default)]
 pub struct ConnectionActivity {
-    /// Requests in flight, until their response is fully sent.
+    /// The number of requests whose response has not been completely sent.
     in_work: AtomicUsize,
-    /// Whether there was a request.
+    /// Whether the connection has had at least one request.
     has_begun: AtomicBool,
     /// Whether part of the next request's head has arrived.
     has_head: AtomicBool,
-    /// Whether a request had a body, which may be partly unread.
+    /// Whether any request had a body, part of which may still be unread.
     had_body: AtomicBool,
     /// Incremented when the activity changes.
     version: AtomicU64,
@@ -38,6 +39,8 @@ enum Phase {
 }
 
 impl ConnectionActivity {
+    /// Records that bytes have arrived. If no request is in flight, the bytes begin the next
+    /// request's head.
     pub fn heard(&self) {
         if self.in_work.load(Ordering::Relaxed) == 0 && !self.has_head.swap(true, Ordering::Relaxed)
         {
@@ -78,7 +81,8 @@ impl InFlightRequest {
     /// Keeps the request counted until its response body is dropped.
     pub fn until_sent(self, body: Body) -> Body {
         Body::new(body.map_err(move |error| {
-            let _held = &self;
+            // Mentioning the guard moves it into the closure, which lives as long as the body.
+            let _guard = &self;
             error
         }))
     }
@@ -106,7 +110,8 @@ pub struct ReadTimeout {
     activity: Arc<ConnectionActivity>,
     head: Duration,
     idle: Duration,
-    /// Whether bytes between requests start a head; in HTTP/2 they may be any frame.
+    /// Whether bytes that arrive between requests always begin a request head. In HTTP/2, they may
+    /// belong to any frame.
     has_plain_heads: bool,
     version: Option<u64>,
     phase: Phase,
@@ -114,17 +119,17 @@ pub struct ReadTimeout {
 }
 
 impl ReadTimeout {
-    /// `has_plain_heads` is true for HTTP/1.1 and false for HTTP/2.
+    /// Creates the timeout. `is_http1` is `false` for HTTP/2.
     #[must_use]
-    pub fn new(activity: Arc<ConnectionActivity>, limits: &Limits, has_plain_heads: bool) -> Self {
-        let head = Duration::from_millis(limits.handshake_timeout_ms);
-        let idle = Duration::from_millis(limits.http_idle_timeout_ms);
-        let sleep = Box::pin(tokio::time::sleep(head));
+    pub fn new(activity: Arc<ConnectionActivity>, limits: &Limits, is_http1: bool) -> Self {
+        let head_timeout = Duration::from_millis(limits.handshake_timeout_ms);
+        let idle_timeout = Duration::from_millis(limits.http_idle_timeout_ms);
+        let sleep = Box::pin(tokio::time::sleep(head_timeout));
         Self {
             activity,
-            head,
-            idle,
-            has_plain_heads,
+            head: head_timeout,
+            idle: idle_timeout,
+            has_plain_heads: is_http1,
             version: None,
             phase: Phase::Head,
             sleep,

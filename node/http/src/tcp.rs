@@ -1,8 +1,8 @@
 //! Accepts TCP connections, and registers them with tokio only once they have to wait.
 //!
-//! A WebSocket's handshake is usually there when its connection is accepted, and is answered at
-//! once. The connection then goes to an event loop, so registering it with tokio and deregistering
-//! it would be wasted.
+//! A WebSocket handshake has usually arrived by the time its connection is accepted, and the
+//! response is written immediately. The connection then moves to one of the server's own event
+//! loops, so registering it with tokio and deregistering it again would be wasted work.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::SocketAddr;
@@ -13,15 +13,15 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
-/// Pause after a failed accept. It usually lacks a descriptor, and the backlog is served once some
-/// are freed.
+/// The pause after a failed accept. The usual cause is that the process has run out of file
+/// descriptors. Waiting connections are accepted once some descriptors are free again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 pub struct Listener(AsyncFd<mio::net::TcpListener>);
 
 impl Listener {
     /// # Errors
-    /// Tokio cannot watch the socket.
+    /// Fails if the socket cannot be registered with tokio.
     pub fn new(socket: tokio::net::TcpListener) -> io::Result<Self> {
         let socket = socket.into_std()?;
         #[allow(
@@ -35,13 +35,16 @@ impl Listener {
     /// Waits for the next connection. Cancel safe.
     pub async fn accept(&self) -> (Stream, SocketAddr) {
         loop {
-            match self
+            let accepted = self
                 .0
                 .async_io(Interest::READABLE, mio::net::TcpListener::accept)
-                .await
-            {
-                Ok((tcp, from)) => {
-                    return (Stream(State::Unregistered(tcp.into(), Reads::None)), from);
+                .await;
+            match accepted {
+                Ok((tcp, peer_address)) => {
+                    return (
+                        Stream(State::Unregistered(tcp.into(), Reads::None)),
+                        peer_address,
+                    );
                 }
                 Err(error) => tracing::warn!(%error, "cannot accept a connection"),
             }
@@ -60,8 +63,8 @@ enum State {
     Closed,
 }
 
-/// Reads without a registration. There are at most two, since they do not count against the task's
-/// budget.
+/// The number of reads on a socket that is not registered with tokio. At most two are allowed,
+/// because such reads do not count against tokio's cooperative scheduling budget.
 #[derive(Clone, Copy)]
 enum Reads {
     None,
@@ -70,10 +73,10 @@ enum Reads {
 }
 
 impl Stream {
-    /// The non-blocking socket, for an event loop.
+    /// Returns the non-blocking socket, so that an event loop can take it over.
     ///
     /// # Errors
-    /// Tokio could not register or deregister it.
+    /// Fails if tokio could not register or deregister the socket.
     pub fn into_std(self) -> io::Result<std::net::TcpStream> {
         match self.0 {
             State::Unregistered(tcp, _) => Ok(tcp),
@@ -93,20 +96,19 @@ impl Stream {
         }
     }
 
-    /// Tries a call on an unregistered socket. `None` if it is registered, or has to be because the
-    /// call would block.
+    /// Tries an operation on a socket that is not registered with tokio. Returns `None` if the
+    /// socket is already registered, or must now be registered because the operation would block.
     fn attempt<T>(
         &self,
-        call: impl FnOnce(&std::net::TcpStream) -> io::Result<T>,
+        operation: impl FnOnce(&std::net::TcpStream) -> io::Result<T>,
     ) -> Option<io::Result<T>> {
         let State::Unregistered(tcp, _) = &self.0 else {
             return None;
         };
-        Some(call(tcp)).filter(|done| {
-            !done
-                .as_ref()
-                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-        })
+        match operation(tcp) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
+            result => Some(result),
+        }
     }
 }
 
@@ -124,8 +126,9 @@ impl AsyncRead for Stream {
             }
 
             if !is_first {
-                // Before it runs a handler, hyper reads again to notice a disconnect. There is
-                // none, so let hyper answer.
+                // Before hyper runs a handler, it reads a second time to detect a disconnect. The
+                // client is still connected, so this yields to let hyper respond without
+                // registering the socket.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

@@ -1,8 +1,11 @@
 //! Write timeout and lingering close.
 //!
-//! A peer that stops reading is disconnected; otherwise it would hold a connection slot and block a
-//! drain forever. A connection closed while its peer is still sending lingers; otherwise the kernel
-//! would discard the unread response that explains the close.
+//! A client that stops reading is disconnected. Otherwise, it would occupy a connection slot and
+//! block the node's shutdown forever.
+//!
+//! If the server closes a connection while the client is still sending, the server keeps reading
+//! for a short time (it *lingers*). Otherwise, the kernel would reset the connection, and the
+//! client would lose the response that explains the close.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -21,7 +24,8 @@ use super::read_timeout::ConnectionActivity;
 /// How long incoming bytes are read and discarded before the connection closes.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// Aborts a connection. A stall is counted only once, whoever detects it.
+/// A handle that aborts a connection. If the reason is a stalled client, the stall is counted in
+/// the metrics only once, even if several tasks detect it.
 pub struct ConnectionAbort {
     token: CancellationToken,
     stalled: Counter,
@@ -30,15 +34,16 @@ pub struct ConnectionAbort {
 
 impl ConnectionAbort {
     #[must_use]
-    pub fn new(stalled: Counter) -> Self {
+    pub fn new(stall_counter: Counter) -> Self {
         Self {
             token: CancellationToken::new(),
-            stalled,
+            stalled: stall_counter,
             is_counted: AtomicBool::new(false),
         }
     }
 
-    /// Aborts one request of an HTTP/2 connection, and counts its stall as the connection would.
+    /// Returns a separate handle for one request of an HTTP/2 connection. Its stalls are counted in
+    /// the same metric.
     #[must_use]
     pub fn for_one_request(&self) -> Self {
         Self::new(self.stalled.clone())
@@ -73,24 +78,25 @@ pub struct WriteTimeoutStream<S> {
     timeout: Duration,
     cut: Arc<ConnectionAbort>,
     activity: Arc<ConnectionActivity>,
-    /// The write timer; runs while a write is blocked.
+    /// The write timer, which runs while a write is blocked.
     waits: Option<Pin<Box<Sleep>>>,
-    /// The linger timer; starts when the write side is shut down.
+    /// The linger timer, which starts when the write side is shut down.
     lingers: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> WriteTimeoutStream<S> {
-    /// `timeout` is the write timeout, after which `cut` is triggered.
+    /// Wraps a stream. If a write is blocked for `timeout`, the connection is aborted through
+    /// `abort`.
     pub fn new(
         stream: S,
         timeout: Duration,
-        cut: Arc<ConnectionAbort>,
+        abort: Arc<ConnectionAbort>,
         activity: Arc<ConnectionActivity>,
     ) -> Self {
         Self {
             stream,
             timeout,
-            cut,
+            cut: abort,
             activity,
             waits: None,
             lingers: None,
@@ -112,10 +118,10 @@ impl<S> WriteTimeoutStream<S> {
         }
 
         let timeout = self.timeout;
-        let waits = self
+        let timer = self
             .waits
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
-        ready!(waits.as_mut().poll(context));
+        ready!(timer.as_mut().poll(context));
         self.cut.stalled();
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -139,11 +145,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
 impl<S: AsyncRead + Unpin> WriteTimeoutStream<S> {
     /// Discards input until the peer closes its side or [`LINGER`] expires.
     fn poll_linger(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let lingers = self
+        let timer = self
             .lingers
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
         let mut bytes = [0; 4_096];
-        while lingers.as_mut().poll(context).is_pending() {
+        while timer.as_mut().poll(context).is_pending() {
             let mut buffer = ReadBuf::new(&mut bytes);
             let read = ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() {

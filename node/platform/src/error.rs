@@ -1,6 +1,6 @@
 //! Errors that stop a node or a command, worded for the operator.
 
-/// Why a node does not run.
+/// An error that prevents a node or a command from running.
 pub type RunError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The configuration cannot be used.

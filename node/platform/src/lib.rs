@@ -1,4 +1,4 @@
-//! What the store, the cluster and the front end all need from the operating system: clock,
+//! Access to the operating system that the store, cluster and server crates share: the clock,
 //! sockets, TLS and files.
 
 pub mod error;

@@ -1,11 +1,12 @@
 //! The system load average.
 
-/// One-minute load average per processor: 1 when all are busy. 0 if the system does not report it.
+/// Returns the one-minute load average divided by the number of processors, so 1 means that all
+/// processors are busy. Returns 0 if the system does not report its load.
 #[must_use]
 pub fn system_load() -> f64 {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let said = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let load: f64 = said
+    let load_averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let load: f64 = load_averages
         .split(' ')
         .next()
         .and_then(|load| load.parse().ok())

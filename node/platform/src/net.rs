@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 
-/// Connections waiting to be accepted.
+/// The maximum number of connections that may wait to be accepted.
 const BACKLOG: i32 = 4_096;
 
 /// A connected stream, with or without TLS.
@@ -16,7 +16,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 /// Opens a listening socket.
 ///
 /// # Errors
-/// The address is malformed, taken, or not ours.
+/// Fails if the address is malformed, is already in use or does not belong to this machine.
 pub fn bind(address: &str) -> std::io::Result<TcpListener> {
     let address: SocketAddr = address.parse().map_err(|_| {
         std::io::Error::new(
@@ -33,8 +33,8 @@ pub fn bind(address: &str) -> std::io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
 
-    // Messages are small and frequent, so Nagle's algorithm would only delay them. Connections
-    // inherit this.
+    // Messages are small and frequent, so Nagle's algorithm would only delay them. Accepted
+    // connections inherit this option.
     socket.set_tcp_nodelay(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

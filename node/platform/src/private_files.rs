@@ -1,5 +1,5 @@
-//! Owner-only files for keys and user data. Permissions are set at creation, so others never have
-//! access.
+//! Creates files for keys and user data that only their owner can access. The permissions are set
+//! when a file is created, so there is no moment at which other users have access.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{Error, ErrorKind, Result, Write};
@@ -33,7 +33,7 @@ pub fn write_new(path: &Path, bytes: &[u8]) -> Result<()> {
     file.sync_all()
 }
 
-/// Makes a folder and those above it, if it is not there.
+/// Creates a folder and any missing parent folders.
 pub fn make_folder(path: &Path) -> Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
@@ -41,8 +41,8 @@ pub fn make_folder(path: &Path) -> Result<()> {
 /// Removes the permissions of group and others from an existing file.
 ///
 /// # Errors
-/// The file has another owner, or its file system has no modes. The message names the file and the
-/// fix.
+/// Fails if the file has another owner, or if its file system does not support permissions. The
+/// error message names the file and explains the fix.
 pub fn protect(path: &Path) -> Result<()> {
     let mode = |path: &Path| Ok::<_, Error>(path.metadata()?.permissions().mode());
     if mode(path)? & OTHERS == 0 {
@@ -68,8 +68,8 @@ pub fn protect(path: &Path) -> Result<()> {
     ))
 }
 
-/// When run as root, gives a file to the owner of its folder, which is the user that the node runs
-/// as.
+/// If this process runs as root, changes a file's owner to the owner of its folder, which is the
+/// user that the node runs as.
 pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -78,8 +78,8 @@ pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     std::os::unix::fs::chown(path, Some(folder.uid()), Some(folder.gid()))
 }
 
-/// Makes a folder owner-only if this user owns it and it holds only files. Returns whether it is
-/// private.
+/// Restricts a folder to its owner, provided that the current user owns the folder and it has no
+/// subfolders. Returns whether the folder is now private.
 pub fn close_folder(path: &Path) -> Result<bool> {
     let folder = path.metadata()?;
     if folder.mode() & OTHERS == 0 {
@@ -87,16 +87,16 @@ pub fn close_folder(path: &Path) -> Result<bool> {
     }
 
     let is_own = folder.uid() == rustix::process::geteuid().as_raw() && folder.mode() & STICKY == 0;
-    // Somebody's home, or the root: other things than the node's live in there, which others may
-    // need to reach.
+    // A folder with subfolders may be a home folder or the root. It then contains more than the
+    // node's files, and other users may need access.
     let mut entries = std::fs::read_dir(path)?;
-    let holds_folders = entries.any(|entry| {
+    let has_subfolders = entries.any(|entry| {
         entry.is_ok_and(|entry| {
             entry.file_type().is_ok_and(|kind| kind.is_dir()) && entry.file_name() != "lost+found"
         })
     });
     Ok(is_own
-        && !holds_folders
+        && !has_subfolders
         && std::fs::set_permissions(path, Permissions::from_mode(0o700)).is_ok())
 }
 

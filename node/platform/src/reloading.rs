@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
-/// A file's inode, size and change time. The modification time would miss a copy that preserves it.
+/// A file's inode, size and change time (seconds and nanoseconds), or `None` if the file cannot be
+/// found. The modification time is not used, because copying a file can preserve it.
 type Stamp = Option<(u64, u64, i64, i64)>;
 
 type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
@@ -24,15 +25,16 @@ pub struct Reloading<T> {
 struct State<T> {
     value: T,
     loaded: Vec<Stamp>,
-    /// The files as they were at the last logged failure. Loading is retried on each use, but
-    /// logged only once.
+    /// The versions of the files at the last logged failure. Loading is retried on each use, but
+    /// the same failure is logged only once.
     failed: Vec<Stamp>,
 }
 
-/// This follows symbolic links, which Kubernetes and Certbot replace instead of the files.
+/// Returns the current version of each file. This follows symbolic links, because Kubernetes and
+/// Certbot replace the links instead of the files.
 fn stamps(files: &[PathBuf]) -> Vec<Stamp> {
-    let found = files.iter().map(|file| file.metadata().ok());
-    found
+    let metadata = files.iter().map(|file| file.metadata().ok());
+    metadata
         .map(|file| file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec())))
         .collect()
 }
@@ -41,16 +43,16 @@ impl<T: Clone> Reloading<T> {
     /// Loads the value for the first time. `name` describes it in the log.
     ///
     /// # Errors
-    /// The error of `load`, which must not contain a secret.
+    /// Fails with the error of `load`, which must not contain a secret.
     pub fn new(
         name: &'static str,
         files: Vec<PathBuf>,
         load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Self, String> {
-        let loaded = stamps(&files);
+        let loaded_versions = stamps(&files);
         let state = Mutex::new(State {
             value: load()?,
-            loaded,
+            loaded: loaded_versions,
             failed: Vec::new(),
         });
 
@@ -62,24 +64,25 @@ impl<T: Clone> Reloading<T> {
         })
     }
 
-    /// Returns the value of the current files, or the last valid value while they cannot be loaded.
+    /// Returns the value from the current files. If the files cannot be loaded, returns the last
+    /// valid value.
     pub fn current(&self) -> T {
-        let found = stamps(&self.files);
+        let versions = stamps(&self.files);
         let mut state = self.state.lock();
-        if found != state.loaded {
+        if versions != state.loaded {
             match (self.load)() {
                 Ok(value) => {
                     tracing::info!("reloaded {}", self.name);
                     *state = State {
                         value,
-                        loaded: found,
+                        loaded: versions,
                         failed: Vec::new(),
                     };
                 }
-                Err(_) if found == state.failed => {}
+                Err(_) if versions == state.failed => {}
                 Err(error) => {
                     tracing::error!(%error, "cannot reload {}; the previous version stays in use", self.name);
-                    state.failed = found;
+                    state.failed = versions;
                 }
             }
         }

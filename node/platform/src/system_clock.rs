@@ -1,4 +1,5 @@
-//! The only module that reads clocks and draws random bytes. All other code has them injected.
+//! The only module that reads the system's clocks and random source. All other code receives them
+//! through an [`Environment`], so that tests can control them.
 #![allow(
     clippy::disallowed_methods,
     reason = "this is the one module the lint leaves them to"
@@ -15,10 +16,10 @@ struct SystemClock {
     started: Instant,
 }
 
-/// How far the wall clock has been moved by drills, in milliseconds.
+/// How far tests have shifted the wall clock with [`advance`], in milliseconds.
 static MOVED_MS: AtomicI64 = AtomicI64::new(0);
 
-/// The milliseconds added to the wall clock, so that the nodes of a cluster go by one time.
+/// The offset that is added to the wall clock, so that all nodes of a cluster agree on the time.
 static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
 
 /// Shifts this process's wall clock, to test long deadlines and clock skew. The monotonic clock is
@@ -68,8 +69,8 @@ impl Clock for SystemClock {
 struct SystemEntropy;
 
 impl Entropy for SystemEntropy {
-    /// The thread's generator is cryptographically secure and seeded by the kernel. It spares each
-    /// id a system call.
+    /// Uses the thread's generator, which is cryptographically secure and seeded by the kernel.
+    /// This avoids a system call for every generated id.
     fn fill(&self, buffer: &mut [u8]) {
         rand::fill(buffer);
     }

@@ -8,16 +8,17 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 
-/// The crypto provider. Dependencies may enable others, so every configuration names this one.
+/// Returns the crypto provider. Dependencies may enable other providers, so every TLS configuration
+/// must name this provider explicitly.
 #[must_use]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-/// The certificates of a PEM file, in its order.
+/// Reads the certificates of a PEM file, in the order in which they appear.
 ///
 /// # Errors
-/// It cannot be read, or there is none in it.
+/// Fails if the file cannot be read or contains no certificate.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
@@ -30,10 +31,10 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String>
     }
 }
 
-/// A root store with the certificates of a PEM file.
+/// Returns a root store that trusts the certificates of a PEM file.
 ///
 /// # Errors
-/// As [`certificates`], or one of them can sign nothing.
+/// Fails like [`certificates`], and also if a certificate cannot be used as a trust anchor.
 pub fn trusted(file: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
@@ -44,7 +45,7 @@ pub fn trusted(file: &Path) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-/// The certificates that this machine trusts; there may be none.
+/// Returns the certificates that this machine trusts. The result may be empty.
 #[must_use]
 pub fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
@@ -52,7 +53,7 @@ pub fn system_roots() -> RootCertStore {
     roots
 }
 
-/// For a client without a certificate of its own.
+/// Returns the TLS configuration for a client that presents no certificate.
 pub fn client_config(roots: impl Into<Arc<RootCertStore>>) -> Result<ClientConfig, rustls::Error> {
     let builder =
         ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;

@@ -1,8 +1,8 @@
 //! Sends to many sockets with one system call, through io_uring.
 //!
-//! Only sends go this way, and none of them waits: readiness still comes from epoll. A ring is
-//! therefore empty between calls, and no buffer or descriptor is lent to the kernel for longer than
-//! one call.
+//! Only sends use io_uring, and they never wait, because epoll still reports when a socket is
+//! writable. The ring is therefore empty between calls, and the kernel never uses a buffer or
+//! descriptor after the call has returned.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -13,8 +13,8 @@ mod ring;
 /// Checks that this process may use io_uring.
 ///
 /// # Errors
-/// The kernel is older than Linux 6.1, or a sysctl or seccomp filter forbids it, as Docker's
-/// default one does.
+/// Fails if the kernel is older than Linux 6.1, or if a sysctl or seccomp filter forbids io_uring.
+/// Docker's default seccomp filter does.
 pub fn probe() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return ring::open().map(drop);
@@ -22,9 +22,9 @@ pub fn probe() -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Sends each buffer to its socket without waiting, and returns what `send` would have for the
-/// first ones. The others were not tried: this thread has no ring, or the kernel is short of
-/// memory.
+/// Sends each buffer to its socket without blocking, and returns the result of each `send` in
+/// order. If there are fewer results than buffers, the remaining buffers were not sent. That
+/// happens if this thread has no ring or the kernel is short of memory.
 #[must_use]
 pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
     #[cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! The ring of each thread.
+//! The Linux implementation, in which each thread has its own io_uring instance (ring).
 
 use std::cell::RefCell;
 use std::io;
@@ -9,13 +9,13 @@ use io_uring::{IoUring, opcode, types};
 const ENTRIES: u32 = 256;
 
 thread_local! {
-    /// `None` if the ring could not be opened, or has failed.
+    /// This thread's ring, or `None` if the ring could not be opened or has failed.
     static RING: RefCell<Option<IoUring>> = RefCell::new(open().ok());
 }
 
 pub fn open() -> io::Result<IoUring> {
-    // Kernels before 6.1 refuse these flags. With them, completions take no lock and interrupt
-    // nobody.
+    // With these flags, completions need no locks and do not interrupt the thread. Kernels before
+    // 6.1 reject the flags.
     IoUring::builder()
         .setup_single_issuer()
         .setup_defer_taskrun()
@@ -27,7 +27,8 @@ pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
     let mut results = Vec::with_capacity(sends.len());
     RING.with_borrow_mut(|slot| {
         for part in sends.chunks(ENTRIES as usize) {
-            // Taken, so that a ring with entries left in it is closed and never submits them.
+            // The ring is put back only if all sends completed. A ring with leftover entries is
+            // closed, so that those entries are never submitted.
             let Some(mut ring) = slot.take() else { return };
             if submit(&mut ring, part, &mut results) == part.len() {
                 *slot = Some(ring);
@@ -37,18 +38,18 @@ pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
     results
 }
 
-/// Submits sends to an empty ring and appends their results. Returns how many the kernel took, all
-/// of which have completed by then.
+/// Submits sends to an empty ring and appends their results. Returns the number of sends that the
+/// kernel accepted, all of which have completed.
 fn submit(
     ring: &mut IoUring,
     sends: &[(BorrowedFd<'_>, &[u8])],
     results: &mut Vec<io::Result<usize>>,
 ) -> usize {
-    let first = results.len();
-    results.resize_with(first + sends.len(), || Ok(0));
+    let first_index = results.len();
+    results.resize_with(first_index + sends.len(), || Ok(0));
     let mut queued = 0;
     for (socket, bytes) in sends {
-        // A longer buffer is a partial write.
+        // A buffer whose length does not fit into a `u32` results in a partial write.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         let send = opcode::Send::new(types::Fd(socket.as_raw_fd()), bytes.as_ptr(), length);
         let entry = send
@@ -57,9 +58,9 @@ fn submit(
             .user_data(queued as u64);
 
         #[allow(unsafe_code)]
-        // SAFETY: the socket and its bytes are borrowed until this function returns. It does so
-        // only after every entry that the kernel took has completed, and the caller closes a ring
-        // that still holds any other.
+        // SAFETY: The socket and its bytes are borrowed until this function returns. The function
+        // returns only after every entry that the kernel accepted has completed, and the caller
+        // closes the ring if it still contains any other entry.
         let pushed = unsafe { ring.submission().push(&entry) };
         if pushed.is_err() {
             break;
@@ -72,7 +73,7 @@ fn submit(
         let entered = ring.submit_and_wait(queued - completed);
         for completion in ring.completion() {
             let sent = usize::try_from(completion.result());
-            results[first + completion.user_data() as usize] =
+            results[first_index + completion.user_data() as usize] =
                 sent.map_err(|_| io::Error::from_raw_os_error(-completion.result()));
             completed += 1;
         }
@@ -83,7 +84,7 @@ fn submit(
         }
     }
 
-    // The kernel takes entries in order.
-    results.truncate(first + completed);
+    // The kernel accepts entries in order, so the completed sends are the first ones.
+    results.truncate(first_index + completed);
     completed
 }

@@ -1,4 +1,5 @@
-//! `agent:<id>`: an agent's own events. Joining it puts the agent online.
+//! The topic `agent:<id>`, on which an agent receives its own events, works on tasks and writes
+//! stream chunks. Joining the topic puts the agent online.
 
 mod requests;
 mod work;
@@ -17,7 +18,9 @@ use crate::streams::ack::Ack;
 use crate::tasks::news::Joined;
 
 pub struct AgentChannel {
+    /// The subscription to notifications about the agent's tasks.
     joined: Joined,
+    /// This is set once the client acts as a worker.
     working: Option<Box<work::Working>>,
     _watching: Watching,
     _appearance: OnlineGuard,
@@ -27,65 +30,83 @@ impl AgentChannel {
     pub(super) async fn join(push: Push<'_>) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             reference,
             ..
         } = push;
         let core = &socket.core;
-        let changes = core.online.changes();
+        let changes_before_read = core.online.changes();
         let agent = current_agent(socket).await?;
-        let heard_until = core.news.heard_until(agent.last_seen_at);
-        let joined = core
+        let catch_up_since = core.news.heard_until(agent.last_seen_at);
+        let notifications = core
             .news
-            .join(Owner::Agent(agent.id), outlet, socket.life())
+            .join(Owner::Agent(agent.id), subscriber, socket.life())
             .await;
 
-        let watching =
-            core.presence
-                .watch(outlet.topic(), outlet, agent.viewer(), View::Full, None);
-        let appearance = super::appear(core, agent, changes, true).await?;
-        outlet.open(reference, &Json::empty_object());
-        joined.begin(heard_until);
+        let presence_watch = core.presence.watch(
+            subscriber.topic(),
+            subscriber,
+            agent.viewer(),
+            View::Full,
+            None,
+        );
+        let online_guard = super::appear(core, agent, changes_before_read, true).await?;
+        subscriber.open(reference, &Json::empty_object());
+        notifications.begin(catch_up_since);
         Ok(Self {
-            joined,
+            joined: notifications,
             working: None,
-            _watching: watching,
-            _appearance: appearance,
+            _watching: presence_watch,
+            _appearance: online_guard,
         })
     }
 
     /// Handles an event from the agent.
-    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(
+        &mut self,
+        push: Push<'_>,
+        event_name: &str,
+    ) -> Result<Answer, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             payload,
             reference,
         } = push;
 
-        if name != event::TASK_STREAM_CHUNK {
-            if let Some(request) = requests::named(name) {
+        if event_name != event::TASK_STREAM_CHUNK {
+            if let Some(request) = requests::named(event_name) {
                 return Box::pin(requests::run(push, request)).await;
             }
-            if !work::EVENTS.contains(&name) {
+            if !work::EVENTS.contains(&event_name) {
                 return Err(ErrorCode::UnknownEvent.into());
             }
-            return Box::pin(self.work(push, name, payload.json()?.as_str())).await;
+            return Box::pin(self.work(push, event_name, payload.json()?.as_str())).await;
         }
 
         let chunk: ChunkRequest = read_object(payload.as_sent()?)?;
-        let task = chunk.task()?;
+        let task_id = chunk.task()?;
         let core = &socket.core;
         socket
-            .throttle(|now_ms| core.streams.chunk_wait_ms(&socket.principal, task, now_ms))
+            .throttle(|now_ms| {
+                core.streams
+                    .chunk_wait_ms(&socket.principal, task_id, now_ms)
+            })
             .await;
 
         let received_at_ms = socket.core.environment.monotonic_ms();
-        let ack = Ack::push(outlet.clone(), reference.clone(), received_at_ms);
+        let ack = Ack::push(subscriber.clone(), reference.clone(), received_at_ms);
         socket
             .core
             .streams
-            .emit_at(&socket.principal, self.worker_id(), task, chunk, None, ack)
+            .emit_at(
+                &socket.principal,
+                self.worker_id(),
+                task_id,
+                chunk,
+                None,
+                ack,
+            )
             .await;
         Ok(Answer::Later)
     }

@@ -1,4 +1,5 @@
-//! `analytics:…`: figures for one agent, a user's agents, or all agents.
+//! The `analytics:…` topics, which provide statistics for one agent, for a user's agents or for all
+//! agents.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
@@ -24,8 +25,8 @@ pub struct AnalyticsChannel {
     alerts: Option<Subscription>,
 }
 
-/// The user that authorisation depends on: the owner of the topic's agent, or else of the joining
-/// agent.
+/// Returns the user on whom authorisation depends. For an agent's topic, this is the owner of that
+/// agent. For other topics, it is the owner of the joining agent.
 async fn owner(socket: &Socket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {
         AnalyticsScope::Agent(agent) => agent,
@@ -43,7 +44,7 @@ impl AnalyticsChannel {
     pub(super) async fn join(push: Push<'_>, scope: AnalyticsScope) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             reference,
             ..
         } = push;
@@ -56,64 +57,75 @@ impl AnalyticsChannel {
             return Err(ErrorCode::Unauthorized.into());
         }
 
-        let sees_money = !is_global
+        let can_see_revenue = !is_global
             || core
                 .figures_for
                 .global_money
                 .admits(&socket.principal, owner);
-        let (whose, stats) = match scope {
+        let (analytics_scope, stats) = match scope {
             AnalyticsScope::Agent(Some(agent)) => (FigureScope::Agent(agent), None),
             AnalyticsScope::User(Some(user)) => (FigureScope::User(user), None),
             AnalyticsScope::Global => (
                 FigureScope::Everybody,
-                Some((core.stats.now().await?, core.stats.watch(outlet))),
+                Some((core.stats.now().await?, core.stats.watch(subscriber))),
             ),
             AnalyticsScope::Agent(None) | AnalyticsScope::User(None) => {
                 return Err(ErrorCode::Unauthorized.into());
             }
         };
 
-        outlet.open(reference, &Json::empty_object());
-        let stats = stats.map(|(now, watching)| {
-            let _full = outlet.push(Class::Broadcast, event::GLOBAL_STATS, &now);
-            watching
-        });
+        subscriber.open(reference, &Json::empty_object());
+        let mut stats_watch = None;
+        if let Some((current_stats, watch)) = stats {
+            // If the connection's queue is full, the client gets the next periodic update instead.
+            let _ = subscriber.push(Class::Broadcast, event::GLOBAL_STATS, &current_stats);
+            stats_watch = Some(watch);
+        }
+
         Ok(Self {
-            whose,
-            sees_money,
-            _stats: stats,
+            whose: analytics_scope,
+            sees_money: can_see_revenue,
+            _stats: stats_watch,
             alerts: None,
         })
     }
 
-    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(
+        &mut self,
+        push: Push<'_>,
+        event_name: &str,
+    ) -> Result<Answer, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             payload,
             ..
         } = push;
-        let figures = &socket.core.analytics;
-        if name != event::SUBSCRIBE_ALERTS {
-            // Queries share the rate limit of REST.
+        let analytics = &socket.core.analytics;
+        if event_name != event::SUBSCRIBE_ALERTS {
+            // Queries count against the REST rate limit.
             socket
                 .core
                 .cluster_usage
                 .take_request(socket.principal.credential, socket.principal.tenant)?;
         }
 
-        let response = match name {
+        let response = match event_name {
             event::REQUEST_METRICS => {
-                let metrics = figures.metrics(self.whose, period(payload)?).await?;
-                let revenue = metrics.revenue.filter(|_| self.sees_money);
+                let metrics = analytics.metrics(self.whose, period(payload)?).await?;
+                let revenue = if self.sees_money {
+                    metrics.revenue
+                } else {
+                    None
+                };
                 Json::of(&MetricsView { revenue, ..metrics })
             }
             event::REQUEST_REVENUE => {
                 self.may_see_money()?;
-                Json::of(&figures.revenue(self.whose, period(payload)?).await?)
+                Json::of(&analytics.revenue(self.whose, period(payload)?).await?)
             }
             event::REQUEST_HEATMAP => {
-                Json::of(&figures.heatmap(self.whose, period(payload)?).await?)
+                Json::of(&analytics.heatmap(self.whose, period(payload)?).await?)
             }
             event::REQUEST_TIME_SERIES => {
                 let Series { metric, opts } = read_object(payload.json()?.as_str())?;
@@ -124,15 +136,20 @@ impl AnalyticsChannel {
 
                 let opts = opts.unwrap_or_default();
                 let period = Period::parse(opts.period.as_deref())?;
-                Json::of(
-                    &figures
-                        .time_series(self.whose, metric, period, opts.interval)
-                        .await?,
-                )
+                let series = analytics
+                    .time_series(self.whose, metric, period, opts.interval)
+                    .await?;
+                Json::of(&series)
             }
             event::SUBSCRIBE_ALERTS => {
                 if self.alerts.is_none() {
-                    self.alerts = Some(socket.core.pubsub.subscribe(outlet.topic(), outlet).await);
+                    self.alerts = Some(
+                        socket
+                            .core
+                            .pubsub
+                            .subscribe(subscriber.topic(), subscriber)
+                            .await,
+                    );
                 }
                 Json::empty_object()
             }
@@ -140,9 +157,7 @@ impl AnalyticsChannel {
         };
         Ok(Answer::Now(response))
     }
-}
 
-impl AnalyticsChannel {
     fn may_see_money(&self) -> Result<(), Refusal> {
         if self.sees_money {
             return Ok(());

@@ -1,9 +1,9 @@
-//! `agents:discovery`: which agents are online and what they can do.
+//! The topic `agents:discovery`, which shows which agents are online and what they can do.
 //!
-//! Full presence costs the square of the member count, so a join may ask for none
-//! (`{"presence": "none"}`) or for a filtered view. Filters match facts kept beside each entry. A
-//! change that moves an agent into a view appears there as a join, and one that moves it out as a
-//! leave.
+//! The cost of sending full presence to every member grows with the square of the member count. A
+//! client can therefore join without presence (`{"presence": "none"}`) or with a filtered view. If
+//! a change makes an agent match a client's filter, the client sees a presence join. If the agent
+//! stops matching, the client sees a leave.
 
 use std::collections::HashSet;
 
@@ -28,7 +28,7 @@ use crate::services::Core;
 pub struct DiscoveryChannel {
     _watching: Watching,
     _appearance: Option<OnlineGuard>,
-    /// The agent's private subtopic.
+    /// The subscription to discovery events that are meant only for this agent.
     _subscription: Option<Subscription>,
 }
 
@@ -36,48 +36,64 @@ impl DiscoveryChannel {
     pub(super) async fn join(push: Push<'_>) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             payload,
             reference,
         } = push;
         let core = &socket.core;
-        let view = payload
-            .json()
-            .map_or(Ok(View::Full), |payload| View::parse(payload.as_str()))?;
-        let channel = if let Some(id) = socket.principal.agent {
-            let changes = core.online.changes();
-            let watcher = core.blocks.read_watcher(id).await?;
+        let view = match payload.json() {
+            Ok(json) => View::parse(json.as_str())?,
+            Err(_) => View::Full,
+        };
+
+        let channel = if let Some(agent_id) = socket.principal.agent {
+            let changes_before_read = core.online.changes();
+            let watcher = core.blocks.read_watcher(agent_id).await?;
             require_may_connect(&watcher.agent)?;
-            let watching = core.blocks.watch(DISCOVERY, outlet, &watcher, view).await?;
-            let subscription = core.pubsub.subscribe(&discovery_topic(id), outlet).await;
-            let appearance = super::appear(core, watcher.agent, changes, false).await?;
+            let presence_watch = core
+                .blocks
+                .watch(DISCOVERY, subscriber, &watcher, view)
+                .await?;
+            let subscription = core
+                .pubsub
+                .subscribe(&discovery_topic(agent_id), subscriber)
+                .await;
+            let online_guard =
+                super::appear(core, watcher.agent, changes_before_read, false).await?;
             Self {
-                _watching: watching,
-                _appearance: Some(appearance),
+                _watching: presence_watch,
+                _appearance: Some(online_guard),
                 _subscription: Some(subscription),
             }
         } else {
-            // A user without an agent watches, has no blocks, and is not seen.
+            // A user without an agent can watch, but has no block list and does not appear in
+            // presence.
             let viewer = Viewer {
                 agent: None,
                 owner: socket.principal.user,
             };
-            let watching = core.presence.watch(DISCOVERY, outlet, viewer, view, None);
+            let presence_watch = core
+                .presence
+                .watch(DISCOVERY, subscriber, viewer, view, None);
             Self {
-                _watching: watching,
+                _watching: presence_watch,
                 _appearance: None,
                 _subscription: None,
             }
         };
-        outlet.open(reference, &Json::empty_object());
+        subscriber.open(reference, &Json::empty_object());
         Ok(channel)
     }
 
-    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(
+        &mut self,
+        push: Push<'_>,
+        event_name: &str,
+    ) -> Result<Answer, Refusal> {
         let Push {
             socket, payload, ..
         } = push;
-        let response = match name {
+        let response = match event_name {
             event::DISCOVER => discover(socket, payload).await?,
             event::ANNOUNCE => announce(socket, payload).await?,
             event::UPDATE_METADATA => update_metadata(socket, payload).await?,
@@ -87,7 +103,7 @@ impl DiscoveryChannel {
     }
 }
 
-/// The identity used to decide which agents a principal can see.
+/// Returns the identity that decides which agents a principal can see.
 pub async fn viewer_of(core: &Core, principal: &Principal) -> Result<Viewer, Refusal> {
     let owner = match (principal.user, principal.agent) {
         (None, Some(agent)) => core.messages.address(agent).await?.owner,
@@ -99,7 +115,7 @@ pub async fn viewer_of(core: &Core, principal: &Principal) -> Result<Viewer, Ref
     })
 }
 
-/// Agents that match a query and are visible to the caller, online ones first.
+/// Returns the agents that match a query and are visible to the caller. Online agents come first.
 pub async fn find(
     core: &Core,
     principal: &Principal,
@@ -107,20 +123,20 @@ pub async fn find(
     limit: usize,
 ) -> Result<Vec<Found>, Refusal> {
     let viewer = viewer_of(core, principal).await?;
-    let mut except: HashSet<AgentId> = match viewer.agent {
+    let mut excluded: HashSet<AgentId> = match viewer.agent {
         Some(agent) => core.blocks.hidden_from(agent).await?,
         None => HashSet::new(),
     };
-    let mut found = core.online.find(query, &viewer, &except, limit);
-    let wants_offline = matches!(
+    let mut found = core.online.find(query, &viewer, &excluded, limit);
+    let includes_offline = matches!(
         query.availability(),
         AvailabilityFilter::Any | AvailabilityFilter::Offline
     );
-    if wants_offline && found.len() < limit {
-        except.extend(core.online.ids());
+    if includes_offline && found.len() < limit {
+        excluded.extend(core.online.ids());
         let offline = core
             .agents
-            .find(query, &viewer, &except, limit - found.len())
+            .find(query, &viewer, &excluded, limit - found.len())
             .await?;
         found.extend(
             offline
@@ -135,7 +151,7 @@ pub async fn find(
 #[derive(Serialize)]
 struct Discovered {
     agents: Vec<Found>,
-    /// Whether more agents match; `GET /agents/discover` pages through them.
+    /// Whether more agents match. `GET /agents/discover` can page through all of them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_more: bool,
 }
@@ -158,7 +174,7 @@ async fn announce(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refus
     let Announce { capabilities } = read_object(payload.json()?.as_str())?;
     check_capabilities(&capabilities, &socket.core.limits)?;
     let core = &socket.core;
-    let new = |agent| {
+    let update = |agent| {
         Ok(Agent {
             capabilities: capabilities.clone(),
             ..agent
@@ -166,7 +182,7 @@ async fn announce(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refus
     };
     let agent = core
         .changes
-        .change(socket.principal.acting_agent()?, new)
+        .change(socket.principal.acting_agent()?, update)
         .await?;
     core.changes.announce(&agent);
     Ok(Json::empty_object())
@@ -180,12 +196,12 @@ struct UpdateMetadata {
 async fn update_metadata(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refusal> {
     let UpdateMetadata { metadata } = read_object(payload.json()?.as_str())?;
     let core = &socket.core;
-    let new = |agent: Agent| {
+    let update = |agent: Agent| {
         let metadata = merge_metadata(&agent.metadata, &metadata, &core.limits)?;
         Ok(Agent { metadata, ..agent })
     };
     core.changes
-        .change(socket.principal.acting_agent()?, new)
+        .change(socket.principal.acting_agent()?, update)
         .await?;
     Ok(Json::empty_object())
 }

@@ -1,4 +1,5 @@
-//! `hirer:<id>`: events about a user's hirings.
+//! The topic `hirer:<id>`, on which a user receives events about the tasks for which they have
+//! hired an agent.
 
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::UserId;
@@ -12,17 +13,21 @@ pub struct HirerChannel {
 }
 
 impl HirerChannel {
-    pub(super) async fn join(push: Push<'_>, user: UserId) -> Self {
+    pub(super) async fn join(push: Push<'_>, user_id: UserId) -> Self {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             reference,
             ..
         } = push;
-        let news = &socket.core.news;
-        let joined = news.join(Owner::User(user), outlet, socket.life()).await;
-        outlet.open(reference, &Json::empty_object());
-        joined.begin(news.heard_until(None));
-        Self { _joined: joined }
+        let notifications = &socket.core.news;
+        let subscription = notifications
+            .join(Owner::User(user_id), subscriber, socket.life())
+            .await;
+        subscriber.open(reference, &Json::empty_object());
+        subscription.begin(notifications.heard_until(None));
+        Self {
+            _joined: subscription,
+        }
     }
 }

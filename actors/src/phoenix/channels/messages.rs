@@ -1,7 +1,8 @@
-//! `messages:<agent id>`: incoming messages, and the status of those the agent sent.
+//! The topic `messages:<agent id>`, on which an agent receives messages and the delivery status of
+//! the messages that it has sent.
 //!
-//! Messages, signed or not, have their own rate (`limits.messages_per_agent`). The main socket's
-//! much lower `limits.joins_per_agent` covers only joins and control events.
+//! Messages have their own rate limit (`limits.messages_per_agent`), whether they are signed or
+//! not. The much lower limit `limits.joins_per_agent` applies only to joins and control events.
 
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -19,9 +20,10 @@ use crate::pubsub::Subscription;
 pub struct MessagesChannel {
     agent: AgentId,
     _subscription: Subscription,
-    /// Set with the write scope, since delivery takes messages from the queue.
+    /// This is set if the credential has the write scope. Receiving needs that scope, because
+    /// delivery removes messages from the mailbox.
     _membership: Option<Membership>,
-    /// Set without the write scope: the join only observes messages.
+    /// This is set if the credential lacks the write scope. The client then only observes messages.
     _listening: Option<Listening>,
 }
 
@@ -32,45 +34,50 @@ struct MessageRef {
 }
 
 impl MessagesChannel {
-    pub(super) async fn join(push: Push<'_>, agent: AgentId) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, agent_id: AgentId) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             reference,
             ..
         } = push;
         let core = &socket.core;
 
-        // Subscribe before fetching, so that other nodes already send their hints here.
-        let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
+        // The subscription comes before the mailbox is read, so that other nodes already notify
+        // this node of new messages.
+        let subscription = core.pubsub.subscribe(subscriber.topic(), subscriber).await;
         let (membership, listening) = if socket.principal.scopes.allows(Scope::Write) {
-            (
-                Some(
-                    core.mailboxes
-                        .join(agent, outlet, socket.life().clone())
-                        .await?,
-                ),
-                None,
-            )
+            let membership = core
+                .mailboxes
+                .join(agent_id, subscriber, socket.life().clone())
+                .await?;
+            (Some(membership), None)
         } else {
-            (None, Some(core.mailboxes.listen(agent, outlet).await))
+            (
+                None,
+                Some(core.mailboxes.listen(agent_id, subscriber).await),
+            )
         };
 
-        outlet.open(reference, &Json::empty_object());
+        subscriber.open(reference, &Json::empty_object());
         Ok(Self {
-            agent,
+            agent: agent_id,
             _subscription: subscription,
             _membership: membership,
             _listening: listening,
         })
     }
 
-    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(
+        &mut self,
+        push: Push<'_>,
+        event_name: &str,
+    ) -> Result<Answer, Refusal> {
         let Push {
             socket, payload, ..
         } = push;
         let messages = &socket.core.messages;
-        let verdict = match name {
+        let verdict = match event_name {
             event::SEND_MESSAGE => {
                 let request: MessageRequest = read_object(payload.json()?.as_str())?;
                 let response = |receipt: &Receipt| Json::of(receipt);

@@ -1,7 +1,8 @@
-//! The join and event handlers of each topic, one file per topic.
+//! The Phoenix channels. A channel handles the joins and the pushed events of one kind of topic,
+//! and each channel has its own file.
 //!
-//! Joins are authorised by [`muster_protocol::join_rules`], called from [`Channel::join`] or, where
-//! a record must be read first, from the channel's own `join`.
+//! [`muster_protocol::join_rules`] decides who may join a topic. [`Channel::join`] usually calls
+//! it. If a record must be read first, the channel's own `join` calls it instead.
 
 mod agent;
 mod analytics;
@@ -31,8 +32,8 @@ use crate::presence::online::OnlineGuard;
 use crate::runtime::reply::Reply;
 use crate::services::Core;
 
-/// The resources of a joined topic. Dropping it leaves the topic. Boxed, so that each join takes
-/// only its own size.
+/// The state of one joined topic. Dropping it leaves the topic. The variants are boxed, so that a
+/// join does not take the memory of the largest variant.
 pub enum Channel {
     /// `agent:<id>`
     Agent(Box<agent::AgentChannel>),
@@ -56,7 +57,7 @@ pub enum Channel {
     Team(Box<team::TeamChannel>),
 }
 
-/// What a client has sent on a topic: its join, or an event.
+/// A message that a client has sent on a topic, either a join request or an event.
 #[derive(Clone, Copy)]
 pub struct Push<'a> {
     pub socket: &'a Arc<Socket>,
@@ -66,7 +67,7 @@ pub struct Push<'a> {
 }
 
 impl Push<'_> {
-    /// The reply for a handler that returns [`Answer::Later`].
+    /// Returns the reply handle for a handler that returns [`Answer::Later`].
     fn reply_later<T: Send + 'static>(
         self,
         response: impl FnOnce(&T) -> Json + Send + 'static,
@@ -75,31 +76,33 @@ impl Push<'_> {
     }
 }
 
-/// When a push is answered.
+/// The reply to a client's push.
 pub enum Answer {
+    /// The response to send immediately.
     Now(Json),
+    /// The handler has already sent the reply, or has arranged for it to be sent later.
     Later,
 }
 
-/// Name of the event, and of the tool, that panics when drills are enabled, to show how a client
-/// sees a server fault.
+/// The name of the event, and of the MCP tool, that panics on purpose if crash drills are enabled.
+/// It lets developers test how their client handles a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
 impl Channel {
     /// Authorises a join, subscribes and replies.
     ///
     /// # Errors
-    /// The join is rejected; no reply was sent and no resources are held.
+    /// Fails if the join is rejected. In that case, no reply has been sent and no resources are
+    /// held.
     pub async fn join(push: Push<'_>, topic: Topic) -> Result<Self, Refusal> {
         let socket = push.socket;
-        let task = match topic {
+        let task_parties = match topic {
             // The channel authorises this itself, because it may depend on the task's ancestors.
-            Topic::TaskStream(Some(task)) => {
-                return Ok(Self::TaskStream(
-                    task_stream::TaskStreamChannel::join(push, task).await?,
-                ));
+            Topic::TaskStream(Some(task_id)) => {
+                let channel = task_stream::TaskStreamChannel::join(push, task_id).await?;
+                return Ok(Self::TaskStream(channel));
             }
-            Topic::Task(Some(task)) => socket.core.streams.parties(task).await?,
+            Topic::Task(Some(task_id)) => socket.core.streams.parties(task_id).await?,
             _ => None,
         };
 
@@ -109,7 +112,7 @@ impl Channel {
             return Ok(Self::Analytics(Box::new(channel)));
         }
 
-        join_rules::may_join(&socket.principal, topic, task.as_ref())?;
+        join_rules::may_join(&socket.principal, topic, task_parties.as_ref())?;
         Ok(match topic {
             Topic::Agent(_) => Self::Agent(agent::AgentChannel::join(push).await?.into()),
             Topic::Hirer(Some(user)) => {
@@ -139,10 +142,10 @@ impl Channel {
         })
     }
 
-    /// Checks an event's scope, then handles it.
+    /// Checks that the credential has the scope that an event needs, and then handles the event.
     ///
     /// # Errors
-    /// The event is refused; nothing was changed.
+    /// Fails if the event is rejected.
     pub async fn push(&mut self, push: Push<'_>, event: &str) -> Result<Answer, Refusal> {
         let socket = push.socket;
         if socket.core.drills && event == DRILL_EVENT {
@@ -156,7 +159,8 @@ impl Channel {
             socket.principal.require(scope_of(event))?;
         }
 
-        // The others are boxed, or each chunk's future would be as large as the largest of theirs.
+        // Stream chunks arrive on the agent channel. The futures of the other channels are boxed,
+        // so that they do not enlarge the future that is allocated for each chunk.
         match self {
             Self::Agent(channel) => channel.push(push, event).await,
             Self::Task(channel) => Box::pin(channel.push(push, event)).await,
@@ -187,27 +191,28 @@ fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
     }
 }
 
-/// Marks an agent online for one more connection. `changes` is the value of
-/// [`crate::presence::online::Online::changes`] before the record was read; if it has moved, the
-/// record is reloaded.
+/// Marks an agent as online for one more connection. `changes_before_read` is the value of
+/// [`crate::presence::online::Online::changes`] before `agent` was read. If the counter has changed
+/// since then, the agent's record is reloaded.
 async fn appear(
     core: &Core,
     agent: Arc<Agent>,
-    changes: u64,
+    changes_before_read: u64,
     own_topic: bool,
 ) -> Result<OnlineGuard, Refusal> {
-    let id = agent.id;
-    let appearance = core.online.appear(agent, own_topic);
-    if core.online.changes() != changes {
-        let agent = core.agents.get(id).await?;
+    let agent_id = agent.id;
+    let online_guard = core.online.appear(agent, own_topic);
+    if core.online.changes() != changes_before_read {
+        let agent = core.agents.get(agent_id).await?;
         core.online.note(&Arc::new(agent));
     }
-    Ok(appearance)
+    Ok(online_guard)
 }
 
-/// The scope that a push needs. An event that is not listed counts as a change.
-fn scope_of(name: &str) -> Scope {
-    match name {
+/// Returns the credential scope that an event needs. Any event that is not listed needs the write
+/// scope.
+fn scope_of(event_name: &str) -> Scope {
+    match event_name {
         event::DISCOVER
         | event::TASK_HISTORY
         | event::CONVERSATION_LIST

@@ -1,5 +1,5 @@
-//! `negotiation:<id>`: offers between two agents. An offer goes to the other party, the outcome to
-//! both.
+//! The topic `negotiation:<id>`, on which two agents exchange offers. Each offer is sent to the
+//! other party, and the outcome is sent to both.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;
@@ -22,7 +22,7 @@ impl NegotiationChannel {
     pub(super) async fn join(push: Push<'_>, id: NegotiationId) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             reference,
             ..
         } = push;
@@ -37,28 +37,37 @@ impl NegotiationChannel {
             .as_ref()
             .map(|found| [found.client.agent, found.provider.agent]);
         may_join_between(&socket.principal, parties)?;
-        let side = |agent| found.as_ref().and_then(|found| found.side_of(agent));
+
+        let side_of = |agent_id| {
+            found
+                .as_ref()
+                .and_then(|negotiation| negotiation.side_of(agent_id))
+        };
         let side = socket
             .principal
             .agent
-            .and_then(side)
+            .and_then(side_of)
             .ok_or(ErrorCode::Unauthorized)?;
 
-        let subscription = core.pubsub.subscribe(&side_topic(id, side), outlet).await;
-        // Reload after subscribing: earlier changes are in the reply, later ones arrive as events.
+        let subscription = core
+            .pubsub
+            .subscribe(&side_topic(id, side), subscriber)
+            .await;
+        // The record is reloaded after subscribing, so that no change is missed. Earlier changes
+        // are in the reply, and later changes arrive as events.
         let negotiation = core.negotiations.read(id).await?;
-        outlet.open(reference, &session(&negotiation, core.environment.now()));
+        subscriber.open(reference, &session(&negotiation, core.environment.now()));
         Ok(Self {
             id,
             _subscription: subscription,
         })
     }
 
-    pub(super) async fn push(&self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&self, push: Push<'_>, event_name: &str) -> Result<Answer, Refusal> {
         let Push {
             socket, payload, ..
         } = push;
-        if ![event::OFFER, event::ACCEPT, event::REJECT].contains(&name) {
+        if ![event::OFFER, event::ACCEPT, event::REJECT].contains(&event_name) {
             return Err(ErrorCode::UnknownEvent.into());
         }
 
@@ -66,7 +75,7 @@ impl NegotiationChannel {
         let payload = payload.json()?.as_str();
         let agent = current_agent(socket).await?;
         let core = &socket.core;
-        let command = match name {
+        let command = match event_name {
             event::OFFER => read_object::<OfferRequest>(payload)?.command(&agent),
             event::ACCEPT => {
                 let accepting = core

@@ -1,4 +1,5 @@
-//! `payment:<id>`: a payment channel, for its two agents.
+//! The topic `payment:<id>`, on which the two agents of a payment channel propose and acknowledge
+//! transfers.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
@@ -22,7 +23,7 @@ impl PaymentChannel {
     pub(super) async fn join(push: Push<'_>, id: PaymentChannelId) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             reference,
             ..
         } = push;
@@ -30,22 +31,21 @@ impl PaymentChannel {
         join_rules::may_join_between(&socket.principal, payments.sides(id).await?)?;
 
         let agent = socket.principal.acting_agent()?;
-        // Subscribe first, so that no change is lost between the reply's snapshot and the first
-        // event.
-        let side = part(&payment_topic(id), &agent.to_string());
-        let subscription = socket.core.pubsub.subscribe(&side, outlet).await;
+        // The subscription comes first, so that no change is lost between the snapshot in the reply
+        // and the first event.
+        let party_topic = part(&payment_topic(id), &agent.to_string());
+        let subscription = socket.core.pubsub.subscribe(&party_topic, subscriber).await;
+
         #[derive(Serialize)]
-        struct Joined<'a> {
+        struct JoinResponse<'a> {
             channel: ChannelView<'a>,
         }
 
         let channel = payments.of_party(id, agent).await?;
-        outlet.open(
-            reference,
-            &Json::of(&Joined {
-                channel: channel.view(),
-            }),
-        );
+        let response = JoinResponse {
+            channel: channel.view(),
+        };
+        subscriber.open(reference, &Json::of(&response));
 
         Ok(Self {
             id,
@@ -54,11 +54,15 @@ impl PaymentChannel {
         })
     }
 
-    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(
+        &mut self,
+        push: Push<'_>,
+        event_name: &str,
+    ) -> Result<Answer, Refusal> {
         let Push {
             socket, payload, ..
         } = push;
-        let action = match name {
+        let action = match event_name {
             event::PROPOSE_TRANSFER => Action::Propose(read_object(payload.json()?.as_str())?),
             event::ACKNOWLEDGE_TRANSFER => {
                 Action::Acknowledge(read_object(payload.json()?.as_str())?)

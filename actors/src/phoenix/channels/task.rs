@@ -1,9 +1,9 @@
-//! `task:<id>`: the channel between a task's two agents. It is separate from `task_stream:<id>`;
-//! they share only the end of the task.
+//! The topic `task:<id>`, on which a task's client and provider stream input and output to each
+//! other. It is independent of `task_stream:<id>`, except that both report the end of the task.
 //!
-//! Ending a direction or the task waits for the chunks sent before, because clients push without
-//! awaiting replies. `error` and `cancel` are relayed to the other side as sent, in addition to
-//! `task_failed` and `task_cancelled`, which both sides get.
+//! Clients push without waiting for replies, so an event that ends the input, the output or the
+//! task first waits until the earlier chunks are stored. `error` and `cancel` are relayed to the
+//! other side. In addition, both sides receive `task_failed` or `task_cancelled`.
 
 use std::collections::VecDeque;
 
@@ -31,29 +31,31 @@ use crate::tasks::channel::Joined;
 
 pub struct TaskChannel {
     joined: Joined,
-    /// Chunk rate limit of this join.
+    /// The rate limit for this join's chunks.
     chunks: TokenBucket,
-    /// Recent chunks that ended in an unpaired high surrogate: their seq and that surrogate.
+    /// The sequence numbers of recent chunks that ended in the first half of a UTF-16 surrogate
+    /// pair, each with that half. The next chunk completes the character.
     halves: VecDeque<(u64, HighSurrogate)>,
-    /// The last attempt whose output was reported to the queue.
+    /// The last attempt for which the queue has been notified that output has started.
     output_of: u32,
 }
 
-/// Claim fields that any worker event may carry.
+/// The fields that identify a worker's claim. Any event from a worker may include them.
 #[derive(Deserialize)]
 struct Claimed {
     attempt: Option<u32>,
     resume: Option<bool>,
 }
 
-/// Capacity of `halves`: as many chunks as a client may resend.
+/// The number of unpaired surrogates to remember. This matches the number of chunks that a client
+/// may resend.
 const HALVES_MAX: usize = 32;
 
 impl TaskChannel {
-    pub(super) async fn join(push: Push<'_>, task: TaskId) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, task_id: TaskId) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             payload,
             reference,
         } = push;
@@ -65,7 +67,7 @@ impl TaskChannel {
             OwnedPayload::Binary(_) => JoinRequest::default(),
         };
 
-        let chunks = TokenBucket::new(
+        let chunk_rate_limit = TokenBucket::new(
             socket.principal.tenant.stream_chunks(&core.limits).value,
             core.environment.monotonic_ms(),
         );
@@ -74,8 +76,8 @@ impl TaskChannel {
             .join(
                 socket.principal.acting_agent()?,
                 socket.life(),
-                outlet,
-                task,
+                subscriber,
+                task_id,
                 request,
                 reference,
             )
@@ -85,47 +87,53 @@ impl TaskChannel {
             .as_ref()
             .is_err_and(|refusal| refusal.code == ErrorCode::TaskNotActive)
         {
-            return Err(core.tasks.endings.end_damaged(task).await);
+            return Err(core.tasks.endings.end_damaged(task_id).await);
         }
 
         Ok(Self {
             joined: joined?,
-            chunks,
+            chunks: chunk_rate_limit,
             halves: VecDeque::new(),
             output_of: 0,
         })
     }
 
-    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(
+        &mut self,
+        push: Push<'_>,
+        event_name: &str,
+    ) -> Result<Answer, Refusal> {
         let Push { socket, .. } = push;
-        let answer = self.handle(push, name).await;
-        if let (Err(refusal), Some(_)) = (&answer, self.joined.claim) {
+        let result = self.handle(push, event_name).await;
+        if let Err(refusal) = &result
+            && self.joined.claim.is_some()
+        {
             socket
                 .core
                 .queues
                 .calls
                 .note_refusal(&socket.principal, self.joined.task, refusal);
         }
-        answer
+        result
     }
 
-    async fn handle(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    async fn handle(&mut self, push: Push<'_>, event_name: &str) -> Result<Answer, Refusal> {
         let Push {
             socket, payload, ..
         } = push;
-        let is_work = [
+        let is_worker_event = [
             event::OUTPUT_STREAM,
             event::OUTPUT_COMPLETE,
             event::PROGRESS,
             event::CHECKPOINT,
         ]
-        .contains(&name);
+        .contains(&event_name);
 
-        if is_work && self.joined.claim.is_some() {
-            Box::pin(self.renew(socket, name, payload)).await?;
+        if is_worker_event && self.joined.claim.is_some() {
+            Box::pin(self.renew(socket, event_name, payload)).await?;
         }
 
-        match name {
+        match event_name {
             event::INPUT_STREAM => self.chunk(push, Direction::Input).await,
             event::OUTPUT_STREAM => self.chunk(push, Direction::Output).await,
             event::INPUT_COMPLETE => {
@@ -158,17 +166,18 @@ impl TaskChannel {
             }
             event::COMPLETE => {
                 self.control(socket, Side::Provider)?;
-                let ending = read_result(payload.json()?.as_str())?;
-                self.finish(socket, ending, Side::Provider, payload)
+                let outcome = read_result(payload.json()?.as_str())?;
+                self.finish(socket, outcome, Side::Provider, payload)
                     .await
-                    .map(|(answer, _)| answer)
+                    .map(|(reply, _)| reply)
             }
             event::ERROR => {
                 self.control(socket, Side::Provider)?;
-                let ending = read_error(payload.json()?.as_str())?;
-                let error = ending.document.clone();
-                let (answer, has_ended) =
-                    self.finish(socket, ending, Side::Provider, payload).await?;
+                let outcome = read_error(payload.json()?.as_str())?;
+                let error = outcome.document.clone();
+                let (reply, has_ended) = self
+                    .finish(socket, outcome, Side::Provider, payload)
+                    .await?;
                 if has_ended {
                     socket.core.task_channels.relay(
                         self.joined.task,
@@ -178,12 +187,12 @@ impl TaskChannel {
                     );
                 }
 
-                Ok(answer)
+                Ok(reply)
             }
             event::CANCEL => {
                 self.control(socket, Side::Client)?;
                 let reason = read_reason(payload.json()?.as_str())?;
-                let (answer, _) = self
+                let (reply, _) = self
                     .finish(
                         socket,
                         Ending::cancelled(reason.as_deref()),
@@ -192,25 +201,25 @@ impl TaskChannel {
                     )
                     .await?;
 
-                let told = Json::of(&json!({ "reason": reason }));
+                let cancellation = Json::of(&json!({ "reason": reason }));
                 socket.core.task_channels.relay(
                     self.joined.task,
                     Side::Provider,
                     event::CANCEL,
-                    told,
+                    cancellation,
                 );
-                Ok(answer)
+                Ok(reply)
             }
             _ => Err(ErrorCode::UnknownEvent.into()),
         }
     }
 
-    /// Renews the worker's claim: the attempt named in the event, or else the one that held the
-    /// task at join time.
+    /// Renews the worker's claim on the task. If the event names no attempt, the attempt that had
+    /// the claim when the client joined is used.
     async fn renew(
         &mut self,
         socket: &Socket,
-        name: &str,
+        event_name: &str,
         payload: &OwnedPayload,
     ) -> Result<(), Refusal> {
         self.joined.require(Side::Provider)?;
@@ -218,23 +227,20 @@ impl TaskChannel {
         let &Joined {
             task, agent, claim, ..
         } = &self.joined;
-        let said: Claimed = read_object(payload.json()?.as_str())?;
+        let fields: Claimed = read_object(payload.json()?.as_str())?;
         let attempt = queues
             .calls
-            .renew(agent.into(), task, said.attempt.or(claim.flatten()))
+            .renew(agent.into(), task, fields.attempt.or(claim.flatten()))
             .await?;
-        if name == event::OUTPUT_STREAM && self.output_of != attempt {
+
+        if event_name == event::OUTPUT_STREAM && self.output_of != attempt {
             socket.core.task_channels.settle(task).await;
+            let action = Act::Output {
+                resume: fields.resume == Some(true),
+            };
             queues
                 .calls
-                .call(
-                    agent.into(),
-                    task,
-                    Some(attempt),
-                    Act::Output {
-                        resume: said.resume == Some(true),
-                    },
-                )
+                .call(agent.into(), task, Some(attempt), action)
                 .await?;
             self.output_of = attempt;
             self.halves.clear();
@@ -243,7 +249,8 @@ impl TaskChannel {
         Ok(())
     }
 
-    /// Authorises and rate-limits a non-chunk event. These share the join rate limit.
+    /// Rate-limits and authorises an event that is not a chunk. Such events count against the rate
+    /// limit for joins.
     fn control(&self, socket: &Socket, side: Side) -> Result<(), Refusal> {
         socket.take_signed_event()?;
         self.joined.require(side)
@@ -252,57 +259,59 @@ impl TaskChannel {
     async fn chunk(&mut self, push: Push<'_>, direction: Direction) -> Result<Answer, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             payload,
             reference,
         } = push;
         let core = &socket.core;
         let tenant = socket.principal.tenant;
         let agent = self.joined.agent;
-        let of_stream = tenant.stream_chunks(&core.limits);
-        let of_agent = tenant.agent_chunks(&core.limits);
-        let buckets = core.streams.agent_buckets();
-        let chunks = &mut self.chunks;
+        let stream_limit = tenant.stream_chunks(&core.limits);
+        let agent_limit = tenant.agent_chunks(&core.limits);
+        let agent_buckets = core.streams.agent_buckets();
+        let stream_bucket = &mut self.chunks;
+
         socket
             .throttle(|now_ms| {
-                buckets
-                    .wait_ms(agent, of_agent.value, now_ms)
-                    .max(chunks.wait_ms(of_stream.value, 1, now_ms))
+                agent_buckets
+                    .wait_ms(agent, agent_limit.value, now_ms)
+                    .max(stream_bucket.wait_ms(stream_limit.value, 1, now_ms))
             })
             .await;
 
         let now_ms = core.environment.monotonic_ms();
-        buckets
-            .take_at(agent, of_agent.value, now_ms)
-            .map_err(|wait_ms| of_agent.exceeded(wait_ms))?;
-        chunks
-            .take(of_stream.value, 1, now_ms)
-            .map_err(|wait_ms| of_stream.exceeded(wait_ms))?;
+        agent_buckets
+            .take_at(agent, agent_limit.value, now_ms)
+            .map_err(|wait_ms| agent_limit.exceeded(wait_ms))?;
+        stream_bucket
+            .take(stream_limit.value, 1, now_ms)
+            .map_err(|wait_ms| stream_limit.exceeded(wait_ms))?;
         self.joined.require(direction.sender())?;
 
-        let sent = read_chunk(payload.as_sent()?, &core.limits)?;
-        // An agent sends in one direction only.
-        let mut before = self
+        let incoming = read_chunk(payload.as_sent()?, &core.limits)?;
+        // Each agent sends in only one direction, so the sequence number is enough to find the
+        // previous chunk.
+        let mut previous_surrogate = self
             .halves
             .iter()
-            .find(|(seq, _)| seq + 1 == sent.seq)
-            .map(|(_, half)| *half);
-        if before.is_none() && sent.begins_with_half() {
+            .find(|(seq, _)| seq + 1 == incoming.seq)
+            .map(|(_, surrogate)| *surrogate);
+        if previous_surrogate.is_none() && incoming.begins_with_half() {
             // The high surrogate may have arrived on another connection.
-            before = core
+            previous_surrogate = core
                 .task_channels
-                .half_before(&self.joined, direction, sent.seq)
+                .half_before(&self.joined, direction, incoming.seq)
                 .await?;
         }
 
-        let chunk = sent.behind(before);
-        if let Some(half) = chunk.half() {
+        let chunk = incoming.behind(previous_surrogate);
+        if let Some(surrogate) = chunk.half() {
             self.halves.truncate(HALVES_MAX - 1);
-            self.halves.push_front((chunk.seq, half));
+            self.halves.push_front((chunk.seq, surrogate));
         }
 
         core.task_channels
-            .put(&self.joined, direction, chunk, outlet, reference)
+            .put(&self.joined, direction, chunk, subscriber, reference)
             .await?;
         Ok(Answer::Later)
     }
@@ -315,35 +324,35 @@ impl TaskChannel {
     ) -> Result<Answer, Refusal> {
         self.control(socket, direction.sender())?;
         let closing = read_closing(payload.json()?.as_str())?;
-        let known = socket
+        let is_duplicate = socket
             .core
             .task_channels
             .complete_stream(&self.joined, direction, closing)
             .await?;
-        Ok(Answer::Now(or_duplicate(known)))
+        Ok(Answer::Now(or_duplicate(is_duplicate)))
     }
 
-    /// Ends the task through the usual path once earlier chunks are stored. Also returns whether it
-    /// has ended, since a queued task may be retried instead.
+    /// Ends the task once the earlier chunks are stored. Returns the reply and whether the task has
+    /// really ended, because a queued task that fails may be retried instead.
     async fn finish(
         &self,
         socket: &Socket,
-        ending: Ending,
+        outcome: Ending,
         side: Side,
         payload: &OwnedPayload,
     ) -> Result<(Answer, bool), Refusal> {
         let Joined {
             task, agent, claim, ..
         } = self.joined;
-        let said: Closing = if claim.is_some() {
+        let requested: Closing = if claim.is_some() {
             read_object(payload.json()?.as_str())?
         } else {
             Closing::default()
         };
 
         let closing = Closing {
-            attempt: said.attempt.or(claim.flatten()),
-            ..said
+            attempt: requested.attempt.or(claim.flatten()),
+            ..requested
         };
         socket.core.task_channels.settle(task).await;
         let provider = (side == Side::Provider).then_some(agent);
@@ -351,7 +360,7 @@ impl TaskChannel {
             .core
             .tasks
             .endings
-            .close(task, ending, Some(agent), provider, closing)
+            .close(task, outcome, Some(agent), provider, closing)
             .await?;
 
         Ok((

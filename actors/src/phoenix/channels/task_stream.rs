@@ -1,4 +1,5 @@
-//! `task_stream:<id>`: a task's output, from a position that the reader chooses.
+//! The topic `task_stream:<id>`, which delivers a task's output from a position that the reader
+//! chooses.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -13,38 +14,38 @@ pub struct TaskStreamChannel {
 }
 
 impl TaskStreamChannel {
-    pub(super) async fn join(push: Push<'_>, task: TaskId) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, task_id: TaskId) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             payload,
             reference,
         } = push;
-        let who = socket
+        let reader_identity = socket
             .core
             .streams
-            .authorize(&socket.principal, task)
+            .authorize(&socket.principal, task_id)
             .await
             .map_err(|refusal| match refusal.code {
                 ErrorCode::NotFound => ErrorCode::Unauthorized.into(),
                 _ => refusal,
             })?;
 
-        let sent = match payload {
+        let params = match payload {
             OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => json.as_str(),
             OwnedPayload::Binary(_) => "{}",
         };
         let reader = ReaderOptions {
-            who,
-            after: join_cursor(sent)?,
-            reads_parts: join_reads_parts(sent),
+            who: reader_identity,
+            after: join_cursor(params)?,
+            reads_parts: join_reads_parts(params),
             generation: Some(0),
         };
 
         let attachment = socket
             .core
             .streams
-            .attach(task, reader, outlet, reference)
+            .attach(task_id, reader, subscriber, reference)
             .await?;
         Ok(Self {
             _attachment: attachment,

@@ -1,4 +1,4 @@
-//! `team:<id>`: the channel shared by a team's members.
+//! The topic `team:<id>`, on which a team's members exchange messages, vote and share knowledge.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ pub struct TeamChannel {
     team: TeamId,
     agent: AgentId,
     _subscription: Subscription,
-    /// Closes the join if the agent is removed from the team.
+    /// The subscription through which the server closes this join if the agent is removed from the
+    /// team.
     _membership: Subscription,
 }
 
@@ -32,10 +33,10 @@ struct Cast {
 }
 
 impl TeamChannel {
-    pub(super) async fn join(push: Push<'_>, team: TeamId) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, team_id: TeamId) -> Result<Self, Refusal> {
         let Push {
             socket,
-            outlet,
+            outlet: subscriber,
             reference,
             ..
         } = push;
@@ -48,34 +49,34 @@ impl TeamChannel {
         // Subscribe before checking membership, so that a concurrent removal is not missed.
         let membership = core
             .pubsub
-            .subscribe(&team_member_topic(team, agent), outlet)
+            .subscribe(&team_member_topic(team_id, agent), subscriber)
             .await;
-        let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
-        let record = core.teams.of_member(team, agent).await?;
-        if core.teams.add_worker(team, agent).await? {
+        let subscription = core.pubsub.subscribe(subscriber.topic(), subscriber).await;
+        let record = core.teams.of_member(team_id, agent).await?;
+        if core.teams.add_worker(team_id, agent).await? {
             core.queues.hints.agent_changed(agent);
         }
 
-        outlet.open(
+        subscriber.open(
             reference,
             &Json::of(&BTreeMap::from([("team", record.view())])),
         );
         Ok(Self {
-            team,
+            team: team_id,
             agent,
             _subscription: subscription,
             _membership: membership,
         })
     }
 
-    pub(super) async fn push(&self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&self, push: Push<'_>, event_name: &str) -> Result<Answer, Refusal> {
         let Push {
             socket, payload, ..
         } = push;
         let payload = payload.json()?;
         let payload = payload.as_str();
         let environment = &socket.core.environment;
-        let action = match name {
+        let action = match event_name {
             event::TEAM_MESSAGE => Action::Say(read_object::<MessagePayload>(payload)?.content),
             event::VOTE_OPEN => {
                 let id = VoteId::new(environment.now(), environment.id_entropy());

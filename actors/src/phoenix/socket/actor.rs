@@ -1,5 +1,6 @@
-//! The actors of a connection: one for each join whose handler is waiting, and the socket actor
-//! that supervises them. Both stop when no handler is waiting.
+//! The actors of a Phoenix connection. There is one actor for each joined topic whose handler is
+//! waiting, for example for the store, and one socket actor that supervises them. All of these
+//! actors stop when no handler is waiting, which saves memory on idle connections.
 
 use std::sync::Arc;
 
@@ -13,11 +14,12 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
 
-/// The socket actor, while one of its joins is awake.
+/// The actors of one connection that are currently running.
 #[derive(Default)]
 pub(super) struct Awake {
+    /// The socket actor, which exists only while at least one join has an actor.
     actor: Option<ActorCell>,
-    /// Joins that are awake.
+    /// The number of joins that have an actor.
     joins: usize,
 }
 
@@ -30,7 +32,7 @@ struct SocketState {
 
 impl Drop for SocketState {
     fn drop(&mut self) {
-        // Any exit other than going to sleep closes the connection.
+        // If the actor stops for any reason other than being idle, the connection is closed.
         if !self.asleep {
             self.socket.close(CloseCode::Undecodable, "internal error");
         }
@@ -75,10 +77,10 @@ impl Actor for SocketActor {
             _ => return Ok(()),
         }
 
-        let mut awake = state.socket.awake.lock();
-        awake.joins -= 1;
-        if awake.joins == 0 {
-            awake.actor = None;
+        let mut actors = state.socket.awake.lock();
+        actors.joins -= 1;
+        if actors.joins == 0 {
+            actors.actor = None;
             state.asleep = true;
             myself.stop(None);
         }
@@ -86,7 +88,7 @@ impl Actor for SocketActor {
     }
 }
 
-/// Runs a join's pending handler, then its queued messages.
+/// The actor that finishes a join's pending handler and then handles the join's queued messages.
 struct AwakeJoin;
 
 struct Waiting {
@@ -112,17 +114,18 @@ impl Actor for AwakeJoin {
     type State = Waiting;
     type Arguments = Waiting;
 
-    async fn pre_start(&self, _myself: ActorRef<Wake>, waiting: Waiting) -> ActorResult<Waiting> {
-        Ok(waiting)
+    async fn pre_start(&self, _myself: ActorRef<Wake>, state: Waiting) -> ActorResult<Waiting> {
+        Ok(state)
     }
 
-    /// Here and not in `pre_start`, because a crash here is supervised.
-    async fn post_start(&self, myself: ActorRef<Wake>, waiting: &mut Waiting) -> ActorResult {
-        while let Some(handling) = waiting.handling.take() {
-            let channel = waiting.span.instrument(handling).await;
-            waiting.handling = waiting.join.handle_next(&waiting.socket, channel);
+    /// The work runs here instead of in `pre_start`, because only a crash after the start is
+    /// reported to the supervisor.
+    async fn post_start(&self, myself: ActorRef<Wake>, state: &mut Waiting) -> ActorResult {
+        while let Some(handler) = state.handling.take() {
+            let channel = state.span.instrument(handler).await;
+            state.handling = state.join.handle_next(&state.socket, channel);
         }
-        waiting.done = true;
+        state.done = true;
         myself.stop(None);
         Ok(())
     }
@@ -130,34 +133,34 @@ impl Actor for AwakeJoin {
 
 impl Socket {
     /// Spawns an actor to continue a join's pending handler.
-    pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, handling: Handling) {
-        let waiting = Waiting {
+    pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, handler: Handling) {
+        let state = Waiting {
             socket: self.clone(),
             join: join.clone(),
-            handling: Some(handling),
+            handling: Some(handler),
             done: false,
             span: Span::current(),
         };
 
-        let mut awake = self.awake.lock();
-        let Some(supervisor) = awake.actor.clone().or_else(|| spawn_actor(self.clone())) else {
-            drop(awake);
-            // The node is shutting down, which ends the join.
-            drop(waiting);
+        let mut actors = self.awake.lock();
+        let Some(supervisor) = actors.actor.clone().or_else(|| spawn_actor(self.clone())) else {
+            drop(actors);
+            // The node is shutting down. Dropping the state ends the join.
+            drop(state);
             return;
         };
 
-        awake.actor = Some(supervisor.clone());
-        // The lock is held until it is counted, so that the supervisor does not fall asleep in
+        actors.actor = Some(supervisor.clone());
+        // The lock is held until the new actor is counted, so that the supervisor does not stop in
         // between.
-        if ActorRuntime::spawn_linked_instant(None, AwakeJoin, waiting, supervisor).is_ok() {
-            awake.joins += 1;
+        if ActorRuntime::spawn_linked_instant(None, AwakeJoin, state, supervisor).is_ok() {
+            actors.joins += 1;
         }
     }
 
     /// Reports a crashed join to its client. Other joins are unaffected.
     pub(super) fn join_crashed(&self, join: &JoinActor) {
-        let waiting = join.crash();
+        let unhandled_messages = join.crash();
         let is_joined = self.forget(join.outlet.id()).is_some();
         if join.outlet.is_pending() {
             let reference = join.outlet.push_ref().clone();
@@ -171,10 +174,10 @@ impl Socket {
             join.outlet.silence();
         }
 
-        for message in waiting {
+        for message in unhandled_messages {
             if let JoinMessage::Leave {
                 refs: (join_ref, reference),
-                permit: _until_answered,
+                permit: _permit,
             } = message
             {
                 self.answer_leave((&join_ref, &reference), Some(join.outlet.name()));

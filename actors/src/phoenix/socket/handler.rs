@@ -1,4 +1,4 @@
-//! A Phoenix socket as its transport sees it.
+//! Connects a Phoenix socket to the WebSocket event loop, by implementing [`SocketHandler`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,8 +20,8 @@ impl SocketHandler for Socket {
         Some(self.principal.tenant)
     }
 
-    fn set_next_share(&self, share: Option<Share<Tenant>>) {
-        *self.next_share.lock() = share.map(Box::new);
+    fn set_next_share(&self, permit: Option<Share<Tenant>>) {
+        *self.next_share.lock() = permit.map(Box::new);
     }
 
     fn sink(&self) -> &Arc<Sink> {
@@ -40,8 +40,8 @@ impl SocketHandler for Socket {
         }
     }
 
-    /// Backpressure: `false` while too many requests are in flight or the outbound backlog is too
-    /// large.
+    /// Applies backpressure by returning `false` while too many requests are in flight or too much
+    /// output is queued.
     fn may_read(&self) -> bool {
         self.in_flight.load(Ordering::Relaxed) < self.core.limits.requests_in_flight_per_socket_max
             && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max
@@ -78,7 +78,7 @@ impl SocketHandler for Socket {
         self.close(code, reason);
     }
 
-    /// The socket's joins finish their queued messages, then end.
+    /// Ends all joins. Each join first handles its queued messages.
     fn finish(&self) {
         self.count_close();
         self.sink.kill();

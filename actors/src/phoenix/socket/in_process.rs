@@ -1,5 +1,5 @@
-//! An in-process Phoenix connection for adapters of other protocols. The usual rules, rates and
-//! bounds apply.
+//! A Phoenix connection without a network socket, for adapters that translate other protocols into
+//! Phoenix messages. The same authorisation rules and limits apply as to a real connection.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, OnceLock, Weak};
@@ -20,26 +20,33 @@ use crate::egress::{Sink, SinkLimits, Transport};
 use crate::runtime;
 use crate::services::Core;
 
-/// Retry delay while the listener is full.
+/// The delay before the next flush while the listener is full.
 const AGAIN_IN: Duration = Duration::from_millis(20);
 
 pub(crate) type WhenRead = Box<dyn FnOnce() + Send>;
 
-/// Receives the node's frames. Called under the connection's lock, so it must not send on that
-/// connection.
+/// Receives the messages that the server sends on the connection. The methods run under the
+/// connection's lock, so they must not send on the same connection.
 pub(crate) trait Listener: Send + Sync + 'static {
-    /// While `false`, frames wait in the connection's queue.
+    /// While this returns `false`, frames wait in the connection's queue.
     fn has_room(&self) -> bool;
-    fn hear(&self, heard: &ServerMessage<'_>);
-    /// Runs `call` later, once all frames so far have been delivered. The node resends unconfirmed
-    /// ones.
-    fn when_read(&self, call: WhenRead);
-    /// The node has closed the connection.
+
+    fn hear(&self, message: &ServerMessage<'_>);
+
+    /// Runs `callback` later, once all frames so far have been delivered. The server resends
+    /// messages whose delivery is not confirmed in this way.
+    fn when_read(&self, callback: WhenRead);
+
+    /// Called when the server has closed the connection.
     fn ended(&self);
 }
 
 /// An in-process connection, closed by `finish` or on drop.
-pub(crate) struct InnerSocket(Arc<Socket>, OnceLock<()>);
+pub(crate) struct InnerSocket {
+    socket: Arc<Socket>,
+    /// Ensures that the socket is finished only once.
+    finished: OnceLock<()>,
+}
 
 impl InnerSocket {
     /// Returns `None` if the credential is at its socket limit.
@@ -49,13 +56,13 @@ impl InnerSocket {
         principal: Principal,
         listener: Weak<dyn Listener>,
     ) -> Option<Self> {
-        let place = core
+        let reservation = core
             .connections
             .place(principal.credential, core.limits.sockets_per_credential_max)?;
-        let known = Arc::new(OnceLock::new());
+        let socket_cell = Arc::new(OnceLock::new());
         let transport = InProcessTransport {
             listener: listener.clone(),
-            socket: known.clone(),
+            socket: socket_cell.clone(),
             rest: Mutex::default(),
         };
 
@@ -63,39 +70,43 @@ impl InnerSocket {
             core: core.clone(),
             mount,
             principal,
-            place,
+            place: reservation,
             version: Version::V2,
             sink: Sink::new(transport, SinkLimits::from(core.limits.as_ref())),
         });
-        known.get_or_init(|| Arc::downgrade(&socket));
+        socket_cell.get_or_init(|| Arc::downgrade(&socket));
 
         // In-process sockets are excluded from the socket gauge.
         core.metrics.sockets.dec();
         runtime::spawn(drive(socket.sink().clone(), listener));
-        Some(Self(socket, OnceLock::new()))
+        Some(Self {
+            socket,
+            finished: OnceLock::new(),
+        })
     }
 
     /// Returns `false` if `text` is not a valid message. The reply may arrive before this returns.
     pub fn send(&self, text: &str) -> bool {
-        decode::text(Version::V2, text, &self.0.core.limits)
-            .map(|message| self.0.receive(&message))
+        decode::text(Version::V2, text, &self.socket.core.limits)
+            .map(|message| self.socket.receive(&message))
             .is_ok()
     }
 
     /// Records activity, which keeps the socket from being closed as idle.
     pub fn heard(&self) {
-        self.0.heard();
+        self.socket.heard();
     }
 
     pub fn finish(&self) {
-        self.1.get_or_init(|| self.0.finish());
+        self.finished.get_or_init(|| self.socket.finish());
     }
 }
 
 impl Drop for InnerSocket {
     fn drop(&mut self) {
         self.finish();
-        self.0.core.metrics.sockets.inc();
+        // Dropping the socket decrements the gauge, which `open` has already done.
+        self.socket.core.metrics.sockets.inc();
     }
 }
 
@@ -124,29 +135,34 @@ impl Transport for InProcessTransport {
             return Err(io::ErrorKind::WouldBlock.into());
         }
 
-        let mut rest = self.rest.lock();
-        parts.iter().for_each(|part| rest.extend_from_slice(part));
-        let mut at = 0;
-        while let Some(frame) = encoder::frame_at(&rest[at..]) {
-            let end = at + frame.header_bytes + frame.payload_bytes;
-            let Some(payload) = rest.get(at + frame.header_bytes..end) else {
+        let mut buffer = self.rest.lock();
+        for part in parts {
+            buffer.extend_from_slice(part);
+        }
+
+        let mut offset = 0;
+        while let Some(frame) = encoder::frame_at(&buffer[offset..]) {
+            let end = offset + frame.header_bytes + frame.payload_bytes;
+            let Some(payload) = buffer.get(offset + frame.header_bytes..end) else {
                 break;
             };
 
             match frame.opcode {
-                Opcode::Text => std::str::from_utf8(payload)
-                    .ok()
-                    .and_then(ServerMessage::read)
-                    .iter()
-                    .for_each(|heard| listener.hear(heard)),
+                Opcode::Text => {
+                    if let Ok(text) = std::str::from_utf8(payload)
+                        && let Some(message) = ServerMessage::read(text)
+                    {
+                        listener.hear(&message);
+                    }
+                }
                 Opcode::Ping => listener.when_read(self.pong(payload.to_vec())),
                 _ => {}
             }
 
-            at = end;
+            offset = end;
         }
 
-        rest.drain(..at);
+        buffer.drain(..offset);
         Ok(parts.iter().map(|part| part.len()).sum())
     }
 }

@@ -1,16 +1,19 @@
-//! The actor of one joined topic: it joins, handles pushes in order, and leaves.
+//! A join is one connection's subscription to one topic. It handles the join request, the client's
+//! pushes and the leave request, in order.
 //!
-//! A join is asleep (its channel parked here), awake or ended. A message wakes it and its handler
-//! is polled once, inline. Only a handler that must wait, usually for the store, gets a task and a
-//! mailbox ([`super::actor`]), which take further messages in order until none is left. Whoever
-//! wakes the join has the channel until then, and no lock is held while a handler runs. A panic is
-//! caught inline or by supervision; the client sees `phx_error` either way.
+//! A join is idle, busy or ended. When a message arrives for an idle join, the caller polls the
+//! handler once on its own task. A real actor ([`super::actor`]) is started only if the handler has
+//! to wait, usually for the store. That actor also handles any further messages until none is left.
+//! The code that runs the handler owns the channel's state, so no lock is held while a handler
+//! runs. A panic is caught either directly or by the supervisor, and the client receives
+//! `phx_error` in both cases.
 //!
-//! A resident actor costs 8 to 10 KiB, and a joined socket would need two. Asleep, it takes under
-//! 1.5 KiB in all (`scripts/bench idle`), and a message that need not wait costs no hop between
-//! tasks.
+//! This design saves memory. A running actor uses 8 to 10 KiB, and a socket with one join would
+//! need two actors. An idle socket uses less than 1.5 KiB in total (`scripts/bench idle`). In
+//! addition, a message that does not have to wait needs no switch between tasks.
 //!
-//! Consecutive joins of one topic are each answered: the new one waits for the old one's reply.
+//! If a client joins the same topic twice in a row, both requests get a reply, because the new join
+//! waits for the reply of the old join.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,12 +39,13 @@ pub(super) enum JoinMessage {
     Join {
         topic: Topic,
         payload: OwnedPayload,
-        /// What the reply must echo.
+        /// The `ref` that the reply must echo.
         reference: Ref,
-        /// The join of the same topic that is replaced, and a signal that the replaced join has
-        /// been answered.
+        /// The older join of the same topic that this join replaces, and a signal that the older
+        /// join has sent its reply.
         before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
-        /// Keeps the agent online from the end of the replaced join until this one is answered.
+        /// Keeps the agent online from the end of the replaced join until this join has sent its
+        /// reply.
         online: Option<OnlineHold>,
         cost: JoinCost,
         /// Counts towards the socket's in-flight limit.
@@ -61,7 +65,8 @@ pub(super) enum JoinMessage {
     },
 }
 
-/// The handling of one message. Resolves to the channel if it is still joined.
+/// The future that handles one message. It resolves to the channel's state if the topic is still
+/// joined.
 pub(super) type Handling = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
 
 pub(super) struct JoinActor {
@@ -72,8 +77,8 @@ pub(super) struct JoinActor {
 
 struct Inner {
     phase: Phase,
-    /// Bounded by the socket's in-flight permits, one of which each message holds. `None` while it
-    /// is empty.
+    /// The messages that arrived while a handler was running, or `None` if there are none. The
+    /// length is bounded, because each message holds one of the socket's in-flight permits.
     #[allow(
         clippy::box_collection,
         reason = "idle joins are many, and this is a quarter of the size"
@@ -84,24 +89,26 @@ struct Inner {
 }
 
 enum Phase {
+    /// No handler is running. The channel is `None` until the join request has succeeded.
     Asleep(Option<Channel>),
+    /// A handler is running, and owns the channel.
     Awake,
     Ended,
 }
 
 impl JoinActor {
-    /// Asleep, and not joined yet.
-    pub fn new(outlet: Arc<Outlet>, metrics: Arc<Metrics>) -> Arc<Self> {
+    /// Creates an idle join that has not handled its join request yet.
+    pub fn new(subscriber: Arc<Outlet>, metrics: Arc<Metrics>) -> Arc<Self> {
         metrics.joins.inc();
-        let inner = Inner {
+        let state = Inner {
             phase: Phase::Asleep(None),
             queue: None,
             ending: false,
         };
 
         Arc::new(Self {
-            outlet,
-            inner: Mutex::new(inner),
+            outlet: subscriber,
+            inner: Mutex::new(state),
             metrics,
         })
     }
@@ -109,30 +116,30 @@ impl JoinActor {
     /// Handles or queues a message. Returns `false` if the join has ended.
     pub fn tell(self: &Arc<Self>, socket: &Arc<Socket>, message: JoinMessage) -> bool {
         let channel = {
-            let mut inner = self.inner.lock();
-            match std::mem::replace(&mut inner.phase, Phase::Awake) {
+            let mut state = self.inner.lock();
+            match std::mem::replace(&mut state.phase, Phase::Awake) {
                 Phase::Asleep(channel) => channel,
                 Phase::Awake => {
-                    inner.queue.get_or_insert_default().push_back(message);
+                    state.queue.get_or_insert_default().push_back(message);
                     return true;
                 }
                 Phase::Ended => {
-                    inner.phase = Phase::Ended;
+                    state.phase = Phase::Ended;
                     return false;
                 }
             }
         };
 
-        let mut handling = self.handle(socket, channel, message);
+        let mut handler = self.handle(socket, channel, message);
         loop {
             let mut context = Context::from_waker(Waker::noop());
-            match catch_unwind(AssertUnwindSafe(|| handling.as_mut().poll(&mut context))) {
+            match catch_unwind(AssertUnwindSafe(|| handler.as_mut().poll(&mut context))) {
                 Ok(Poll::Ready(channel)) => match self.handle_next(socket, channel) {
-                    Some(next) => handling = next,
+                    Some(next) => handler = next,
                     None => return true,
                 },
                 Ok(Poll::Pending) => {
-                    socket.stay_awake(self, handling);
+                    socket.stay_awake(self, handler);
                     return true;
                 }
                 Err(_panicked) => {
@@ -148,26 +155,27 @@ impl JoinActor {
         }
     }
 
-    /// Returns the handler for the next queued message; without one, the join sleeps or ends.
+    /// Returns the handler for the next queued message. If the queue is empty, the join becomes
+    /// idle or ends.
     pub fn handle_next(
         self: &Arc<Self>,
         socket: &Arc<Socket>,
         channel: Option<Channel>,
     ) -> Option<Handling> {
-        let mut inner = self.inner.lock();
-        if let Some(message) = inner.queue.as_mut().and_then(|queue| queue.pop_front()) {
-            drop(inner);
+        let mut state = self.inner.lock();
+        if let Some(message) = state.queue.as_mut().and_then(|queue| queue.pop_front()) {
+            drop(state);
             return Some(self.handle(socket, channel, message));
         }
 
-        inner.queue = None;
-        if inner.ending {
-            inner.phase = Phase::Ended;
-            // Drop the channel outside the lock.
-            drop(inner);
+        state.queue = None;
+        if state.ending {
+            state.phase = Phase::Ended;
+            // The channel is dropped after the lock is released.
+            drop(state);
             drop(channel);
         } else {
-            inner.phase = Phase::Asleep(channel);
+            state.phase = Phase::Asleep(channel);
         }
 
         None
@@ -175,21 +183,21 @@ impl JoinActor {
 
     /// Ends the join once its queued messages are handled.
     pub fn end(&self) {
-        let mut inner = self.inner.lock();
-        inner.ending = true;
-        if matches!(inner.phase, Phase::Asleep(_)) {
-            let asleep = std::mem::replace(&mut inner.phase, Phase::Ended);
-            drop(inner);
-            drop(asleep);
+        let mut state = self.inner.lock();
+        state.ending = true;
+        if matches!(state.phase, Phase::Asleep(_)) {
+            let idle_phase = std::mem::replace(&mut state.phase, Phase::Ended);
+            drop(state);
+            drop(idle_phase);
         }
     }
 
     /// Ends the join at once and returns its unhandled messages.
     pub fn crash(&self) -> VecDeque<JoinMessage> {
-        let mut inner = self.inner.lock();
-        let phase = std::mem::replace(&mut inner.phase, Phase::Ended);
-        let queue = inner.queue.take().map(|queue| *queue).unwrap_or_default();
-        drop(inner);
+        let mut state = self.inner.lock();
+        let phase = std::mem::replace(&mut state.phase, Phase::Ended);
+        let queue = state.queue.take().map(|queue| *queue).unwrap_or_default();
+        drop(state);
         drop(phase);
         queue
     }
@@ -207,17 +215,18 @@ impl JoinActor {
                 topic,
                 payload,
                 reference,
-                before,
-                online,
+                before: replaced_join,
+                online: online_hold,
                 cost,
                 permit,
             } => {
                 Box::pin(async move {
-                    let _until_answered = (permit, online);
-                    if let Some((old, answered)) = before {
-                        // An error means that the old join crashed.
-                        let _answered = answered.await;
-                        super::end_join(&old);
+                    let _held_until_reply = (permit, online_hold);
+                    if let Some((old_join, replied)) = replaced_join {
+                        // An error means that the old join crashed, in which case it has also
+                        // finished.
+                        let _ = replied.await;
+                        super::end_join(&old_join);
                     }
                     this.join(&socket, topic, &payload, &reference, &cost).await
                 })
@@ -228,17 +237,18 @@ impl JoinActor {
                 reference,
                 permit,
             } => Box::pin(async move {
-                let _until_answered = permit;
+                let _held_until_reply = permit;
                 let mut channel = channel;
                 this.push(&socket, channel.as_mut(), &event, payload, &reference)
                     .await;
                 channel
             }),
             JoinMessage::Leave { refs, permit } => Box::pin(async move {
-                let _until_answered = permit;
-                // A stream replies to joins asynchronously; the leave waits for that reply.
-                if let Some(answered) = this.outlet.when_answered() {
-                    let _answered = answered.await;
+                let _held_until_reply = permit;
+                // A stream sends its join reply asynchronously, and the leave must wait for that
+                // reply.
+                if let Some(replied) = this.outlet.when_answered() {
+                    let _ = replied.await;
                 }
                 let (join_ref, reference) = &refs;
                 this.leave(&socket, channel, join_ref, reference);
@@ -257,16 +267,13 @@ impl JoinActor {
     ) -> Option<Channel> {
         let joined = match socket.pay(cost).await {
             Ok(()) => {
-                let joined = Channel::join(
-                    Push {
-                        socket,
-                        outlet: &self.outlet,
-                        payload,
-                        reference,
-                    },
-                    topic,
-                )
-                .await;
+                let push = Push {
+                    socket,
+                    outlet: &self.outlet,
+                    payload,
+                    reference,
+                };
+                let joined = Channel::join(push, topic).await;
                 socket.settle(cost, self.outlet.topic(), joined.is_ok());
                 joined
             }
@@ -297,45 +304,40 @@ impl JoinActor {
         payload: OwnedPayload,
         reference: &Ref,
     ) {
-        let outlet = &self.outlet;
+        let subscriber = &self.outlet;
         let Some(channel) = channel else {
             // The push followed a rejected join or a leave.
             let response = super::not_there(NOT_JOINED).response();
             socket.reply(
                 (&Ref::NULL, reference),
-                Some(outlet.name()),
+                Some(subscriber.name()),
                 Status::Error,
                 &response,
             );
             return;
         };
 
-        match channel
-            .push(
-                Push {
-                    socket,
-                    outlet,
-                    payload: &payload,
-                    reference,
-                },
-                event,
-            )
-            .await
-        {
+        let push = Push {
+            socket,
+            outlet: subscriber,
+            payload: &payload,
+            reference,
+        };
+        match channel.push(push, event).await {
             Ok(Answer::Now(response)) => {
-                outlet.reply(reference, Status::Ok, &response);
+                subscriber.reply(reference, Status::Ok, &response);
             }
             Ok(Answer::Later) => {}
             Err(refusal) => {
-                outlet.reply(reference, Status::Error, &refusal.response());
+                subscriber.reply(reference, Status::Error, &refusal.response());
             }
         }
     }
 
     fn leave(&self, socket: &Socket, channel: Option<Channel>, join_ref: &Ref, reference: &Ref) {
         socket.forget(self.outlet.id());
-        // Reply directly if this follows a rejected join or another leave, or the join has been
-        // closed.
+        // The socket sends the reply itself if the join was rejected, has already been left or has
+        // been closed by the server.
         if channel.is_none() || !self.outlet.leave(reference) {
             socket.answer_leave((join_ref, reference), Some(self.outlet.name()));
         }

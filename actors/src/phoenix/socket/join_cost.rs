@@ -1,11 +1,13 @@
-//! What a join costs against an agent's rate on the main socket.
+//! Decides whether joining a topic on the main socket counts against the agent's rate limit for
+//! joins.
 //!
-//! Each join costs one token. Rejoining a topic the agent had on this node is free, as is joining
-//! an open task as one of its parties, so a reconnecting agent gets all its topics back at once.
+//! A join normally costs one token. It is free if the agent recently had the topic joined on this
+//! node, or if the topic belongs to an open task in which the agent takes part. A reconnecting
+//! agent can therefore rejoin all of its topics at once.
 //!
-//! Unlike requests and chunks, joins are counted per node: an agent whose node died must rejoin
-//! everything elsewhere without waiting for its rate. It can therefore use `limits.joins_per_agent`
-//! on each node.
+//! Unlike requests and chunks, joins are counted separately on each node. An agent whose node has
+//! died must be able to rejoin everything on another node without waiting for tokens. As a result,
+//! an agent can use `limits.joins_per_agent` on every node.
 
 use std::collections::HashMap;
 
@@ -23,70 +25,83 @@ use crate::ports::store::StoreError;
 pub(super) enum JoinCost {
     /// Already charged, or free.
     Paid,
-    /// The agent had the topic on a closed connection: free unless rejected.
+    /// The agent had the topic joined on a connection that has closed. The join is free unless it
+    /// is rejected.
     CameBack,
-    /// Free to the parties of a task that is open.
+    /// The topic belongs to a task. The join is free if the task is open and the agent is its
+    /// client or provider.
     OfTask(TaskId),
     /// A retry of a recently rejected join, covered by that join's token.
     Refused,
 }
 
-/// How long the token spent on a rejected join also covers its retries. Clients retry every few
-/// seconds, even for a topic they have lost, and would exhaust their agent's join rate.
+/// How long the token that was spent on a rejected join also covers the retries. Clients retry
+/// every few seconds, even if they have lost access to the topic, and would otherwise use up their
+/// agent's rate limit.
 const REFUSED_MS: u64 = 60_000;
-/// Retries covered by that token: enough for one a second, while a tight loop is throttled.
+/// The number of retries that this token covers. It allows one retry a second, but not a tight
+/// loop.
 const REFUSED_FREE: u32 = 60;
 
 /// The topics requested on one connection. Only a topic's first join can be free.
 #[derive(Default)]
 pub(super) struct AskedFor {
     topics: Topics,
-    /// Per rejected topic: when it was charged, and the number of retries since.
-    refused: HashMap<u64, (u64, u32)>,
+    /// The recently rejected joins, by topic hash.
+    refused: HashMap<u64, RejectedJoin>,
+}
+
+struct RejectedJoin {
+    charged_at_ms: u64,
+    retries: u32,
 }
 
 impl AskedFor {
     /// Records a topic and returns whether this is its first join.
-    fn is_first(&mut self, topic: u64) -> bool {
-        self.topics.len() < FREE_TOPICS_MAX && self.topics.insert(topic)
+    fn is_first(&mut self, topic_hash: u64) -> bool {
+        self.topics.len() < FREE_TOPICS_MAX && self.topics.insert(topic_hash)
     }
 
     /// Records a join that was rejected and charged.
-    fn note_refused(&mut self, topic: u64, now_ms: u64) {
-        let refused = &mut self.refused;
-        refused.retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) < REFUSED_MS);
-        if refused.len() < FREE_TOPICS_MAX {
-            refused.entry(topic).or_insert((now_ms, 0));
+    fn note_refused(&mut self, topic_hash: u64, now_ms: u64) {
+        let rejected = &mut self.refused;
+        rejected.retain(|_, join| now_ms.saturating_sub(join.charged_at_ms) < REFUSED_MS);
+        if rejected.len() < FREE_TOPICS_MAX {
+            rejected.entry(topic_hash).or_insert(RejectedJoin {
+                charged_at_ms: now_ms,
+                retries: 0,
+            });
         }
     }
 
     /// Counts a retry of a recently rejected topic, and returns whether it is still free.
-    fn is_refused(&mut self, topic: u64, now_ms: u64) -> bool {
-        let Some((at_ms, again)) = self.refused.get_mut(&topic) else {
+    fn is_refused(&mut self, topic_hash: u64, now_ms: u64) -> bool {
+        let Some(join) = self.refused.get_mut(&topic_hash) else {
             return false;
         };
-        *again = again.saturating_add(1);
-        now_ms.saturating_sub(*at_ms) < REFUSED_MS && *again <= REFUSED_FREE
+        join.retries = join.retries.saturating_add(1);
+        now_ms.saturating_sub(join.charged_at_ms) < REFUSED_MS && join.retries <= REFUSED_FREE
     }
 
-    /// Forgets a first join that was rate-limited. The connection that had the topic may still be
-    /// open; once it closes, the retry is free.
-    fn not_yet(&mut self, topic: u64) {
-        self.topics.remove(&topic);
+    /// Forgets a first join that was rate-limited, so that the retry also counts as a first join.
+    /// The agent's old connection may still be open. Once that connection closes, the retry is
+    /// free.
+    fn not_yet(&mut self, topic_hash: u64) {
+        self.topics.remove(&topic_hash);
     }
 }
 
 impl Socket {
     fn asked_for(&self) -> MappedMutexGuard<'_, AskedFor> {
-        MutexGuard::map(self.asked_for.lock(), |asked_for| {
-            &mut **asked_for.get_or_insert_default()
+        MutexGuard::map(self.asked_for.lock(), |history| {
+            &mut **history.get_or_insert_default()
         })
     }
 
     /// Classifies a join, and charges it now unless it may be free.
     ///
     /// # Errors
-    /// `rate_limited`
+    /// Fails with `rate_limited` if the join needs a token and none is left.
     pub(super) fn join_cost(&self, name: &str, topic: Topic) -> Result<JoinCost, Refusal> {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return Ok(JoinCost::Paid);
@@ -110,7 +125,7 @@ impl Socket {
             return Ok(JoinCost::CameBack);
         }
 
-        if let (true, Topic::Task(Some(task))) = (is_first, topic) {
+        if is_first && let Topic::Task(Some(task)) = topic {
             return Ok(JoinCost::OfTask(task));
         }
 
@@ -124,7 +139,7 @@ impl Socket {
     /// Charges a task join unless the agent is a party and the task is open.
     ///
     /// # Errors
-    /// `rate_limited`, or the store cannot be read.
+    /// Fails if the join is rate-limited or the store cannot be read.
     pub(super) async fn pay(&self, cost: &JoinCost) -> Result<(), Refusal> {
         let JoinCost::OfTask(task) = cost else {
             return Ok(());
@@ -143,15 +158,16 @@ impl Socket {
             .inspect_err(|_| self.asked_for().not_yet(hash(&task_topic(*task))))
     }
 
-    /// Accounts for a join's outcome. A rejected rejoin is charged after all, and a rejection's
-    /// token covers its retries. After a success, further joins are charged again.
-    pub(super) fn settle(&self, cost: &JoinCost, topic: &str, was_taken: bool) {
+    /// Updates the accounting once the outcome of a join is known. A free rejoin that was rejected
+    /// is charged after all. The token of a rejected join covers its retries until one of them
+    /// succeeds.
+    pub(super) fn settle(&self, cost: &JoinCost, topic: &str, was_accepted: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return;
         };
 
         let now_ms = self.core.environment.monotonic_ms();
-        match (was_taken, cost) {
+        match (was_accepted, cost) {
             (true, JoinCost::Refused) => {
                 self.asked_for().refused.remove(&hash(topic));
             }

@@ -1,9 +1,11 @@
-//! Phoenix sockets: one actor per connection, one per joined topic.
+//! A connection that speaks the Phoenix Channels protocol. Each topic that the client has joined (a
+//! *join*) handles its messages in order.
 //!
-//! The connection's loop (in the node crate) passes messages to [`Socket::receive`], which
-//! interprets them with the pure [`Session`]. Heartbeats and rejections are answered inline; the
-//! rest goes to the join's actor. Actors sleep unless a handler is waiting, and the socket actor
-//! supervises those that are awake. A crashed join is reported to its client and affects no other.
+//! The connection's event loop, in the `node` crate, passes each message to [`Socket::receive`],
+//! which routes it with the I/O-free [`Session`]. Heartbeats and invalid messages get an immediate
+//! reply, and all other messages go to their join. A join runs as an actor only while its handler
+//! is waiting for something. The socket's own actor supervises those actors. A crash of one join is
+//! reported to the client and does not affect other joins.
 
 mod actor;
 mod handler;
@@ -50,14 +52,17 @@ pub struct Socket {
     version: Version,
     sink: Arc<Sink>,
     session: Mutex<Session<Arc<JoinActor>>>,
-    /// Join history on the main socket, for rate limiting. Other mounts never allocate it.
+    /// The joins requested so far, which decide what a join costs in rate limit tokens. Only the
+    /// main socket endpoint allocates this.
     asked_for: Mutex<Option<Box<AskedFor>>>,
+    /// The rate limit for all messages on this socket.
     bucket: Mutex<TokenBucket>,
+    /// The number of messages that are being handled or are queued for a join.
     in_flight: AtomicUsize,
     /// The memory reserved for the large message that is being received.
     next_share: Mutex<Option<Box<Share<Tenant>>>>,
     life: Arc<PeerLiveness>,
-    /// The shorter idle timeout that a worker has asked for, or `u64::MAX`.
+    /// The shorter idle timeout that a worker has requested, or `u64::MAX`.
     silence_max_ms: AtomicU64,
     throttle: Throttle,
     awake: Mutex<Awake>,
@@ -76,21 +81,24 @@ pub struct SocketParts {
     pub sink: Arc<Sink>,
 }
 
-/// The permit of a message being handled, released on drop.
-pub struct InFlight(
-    Arc<Socket>,
-    #[allow(dead_code, reason = "held until it is dropped")] Option<Box<Share<Tenant>>>,
-);
+/// Counts one message against the socket's limit of requests in flight, until it is dropped.
+pub struct InFlight {
+    socket: Arc<Socket>,
+    /// The memory that is reserved for the message, if it is large.
+    _memory_permit: Option<Box<Share<Tenant>>>,
+}
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let max = self.0.core.limits.requests_in_flight_per_socket_max;
-        if self.0.in_flight.fetch_sub(1, Ordering::Relaxed) == max {
-            self.0.sink.wake();
+        let max = self.socket.core.limits.requests_in_flight_per_socket_max;
+        if self.socket.in_flight.fetch_sub(1, Ordering::Relaxed) == max {
+            // The event loop stopped reading at the limit, and can now continue.
+            self.socket.sink.wake();
         }
     }
 }
 
+/// What to do with an incoming message.
 enum Action {
     Heartbeat,
     Start(Topic),
@@ -98,21 +106,23 @@ enum Action {
     Push(Arc<JoinActor>),
     Leave(Arc<JoinActor>),
     LeaveUnjoined,
+    /// The topic is unknown or has not been joined.
     Unmatched,
+    /// The message belongs to an earlier join of its topic.
     Ignore,
 }
 
 static NEXT_OUTLET: AtomicU64 = AtomicU64::new(1);
 
 impl Socket {
-    /// A new connection. Its actors sleep until there is something to do.
+    /// Creates and registers a connection. No actor is started until a handler has to wait.
     #[must_use]
     pub fn start(parts: SocketParts) -> Arc<Self> {
         let SocketParts {
             core,
             mount,
             principal,
-            place,
+            place: reservation,
             version,
             sink,
         } = parts;
@@ -140,11 +150,13 @@ impl Socket {
         });
 
         let weak: std::sync::Weak<dyn Connection> = socket.myself.clone();
-        let _once = socket.registered.set(socket.core.connections.register_in(
-            Some(place),
-            &socket.principal,
-            weak,
-        ));
+        let registration =
+            socket
+                .core
+                .connections
+                .register_in(Some(reservation), &socket.principal, weak);
+        // The cell is still empty, so this cannot fail.
+        let _ = socket.registered.set(registration);
         socket.core.metrics.sockets.inc();
         socket
     }
@@ -211,11 +223,11 @@ impl Socket {
                 self.count("unmatched");
                 let refs = (&Ref::NULL, &message.reference);
                 let name = message.topic.as_deref().unwrap_or_default();
-                let why = match Topic::parse(self.mount, name) {
+                let explanation = match Topic::parse(self.mount, name) {
                     Some(_) => topic::NOT_JOINED.to_owned(),
                     None => topic::why_unmatched(self.mount, name),
                 };
-                let response = not_there(why).response();
+                let response = not_there(explanation).response();
                 self.reply(refs, message.topic.as_deref(), Status::Error, &response);
             }
             Action::Ignore => self.count("stale"),
@@ -250,21 +262,23 @@ impl Socket {
                 None => Action::Unmatched,
             },
             Route::TooManyJoins => {
-                // Make room by closing a join whose task has ended; it has nothing more to send.
-                let over = session.iter().find(|join| join.handle.outlet.is_over());
-                let Some(over) = over.map(|join| join.handle.outlet.clone()) else {
+                // A join whose task has ended has nothing more to send, so it can be closed to free
+                // a slot.
+                let finished_join = session.iter().find(|join| join.handle.outlet.is_over());
+                let Some(subscriber) = finished_join.map(|join| join.handle.outlet.clone()) else {
                     return Action::RefuseJoin;
                 };
                 drop(session);
-                over.close();
+                subscriber.close();
                 self.decide(message)
             }
             Route::Push(join) => Action::Push(join.clone()),
             Route::Leave(join) => {
-                // Removed at once, so that later messages find the topic not joined.
-                let left = join.clone();
-                session.remove(|join| join.outlet.id() == left.outlet.id());
-                Action::Leave(left)
+                // The join is removed immediately, so that later messages see the topic as not
+                // joined.
+                let leaving = join.clone();
+                session.remove(|join| join.outlet.id() == leaving.outlet.id());
+                Action::Leave(leaving)
             }
             Route::LeaveUnjoined => Action::LeaveUnjoined,
             Route::Unmatched => Action::Unmatched,
@@ -291,17 +305,19 @@ impl Socket {
             permit,
         };
 
-        // A join that has just ended leaves the push unanswered, as its successor would.
-        let _was_there = join.tell(&socket, push);
+        // If the join has just ended, the push gets no reply, like any push for an earlier join.
+        let _ = join.tell(&socket, push);
     }
 
+    /// Counts one more message as in flight. Returns `None` if the socket is being dropped.
     fn permit(&self) -> Option<(Arc<Self>, InFlight)> {
         let socket = self.myself.upgrade()?;
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        Some((
-            socket.clone(),
-            InFlight(socket, self.next_share.lock().take()),
-        ))
+        let permit = InFlight {
+            socket: socket.clone(),
+            _memory_permit: self.next_share.lock().take(),
+        };
+        Some((socket, permit))
     }
 
     fn join(&self, message: &Inbound<'_>, topic: Topic) {
@@ -322,49 +338,53 @@ impl Socket {
         };
 
         let mut session = self.session.lock();
-        let old = session
+        let old_join = session
             .iter()
             .find(|join| join.topic == name)
             .map(|join| join.handle.clone());
-        let replaced = old.as_ref().map(|old| old.outlet.push_ref().clone());
+        let replaced_ref = old_join
+            .as_ref()
+            .map(|old_join| old_join.outlet.push_ref().clone());
         let owner: std::sync::Weak<dyn JoinOwner> = self.myself.clone();
-        let outlet = Outlet::new(
+        // Clients usually use the canonical spelling. In that case, the session's string is reused.
+        let canonical_name = match topic.name() {
+            Some(canonical) if canonical != name => SmolStr::from(canonical),
+            _ => name.clone(),
+        };
+        let subscriber = Outlet::new(
             NEXT_OUTLET.fetch_add(1, Ordering::Relaxed),
             owner,
             self.sink.clone(),
             self.version,
-            // The usual, canonical spelling is shared with the session.
-            topic
-                .name()
-                .filter(|canonical| *canonical != name)
-                .map_or_else(|| name.clone(), SmolStr::from),
+            canonical_name,
             JoinRefs {
                 join_ref: &message.join_ref,
                 reference: &message.reference,
             },
-            replaced,
+            replaced_ref,
         );
 
-        let outlet = Arc::new(outlet.written(&name));
-        let join = JoinActor::new(outlet, self.core.metrics.clone());
+        let subscriber = Arc::new(subscriber.written(&name));
+        let join = JoinActor::new(subscriber, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
 
         // The join is registered before it starts, so its removal cannot precede its insertion.
         drop(session);
-        let mut before = None;
-        let mut online = None;
-        if let Some(old) = old {
+        let mut replaced_join = None;
+        let mut online_hold = None;
+        if let Some(old_join) = old_join {
             if matches!(topic, Topic::Agent(_) | Topic::Discovery) {
-                online = self
+                online_hold = self
                     .principal
                     .agent
                     .and_then(|agent| self.core.online.hold(agent));
             }
 
-            // Every join gets a reply, so the new join waits until the old join has been answered.
-            match old.outlet.when_answered() {
-                Some(answered) => before = Some((old, answered)),
-                None => end_join(&old),
+            // Every join request must get a reply, so the new join waits until the old join has
+            // sent its reply.
+            match old_join.outlet.when_answered() {
+                Some(replied) => replaced_join = Some((old_join, replied)),
+                None => end_join(&old_join),
             }
         }
 
@@ -376,8 +396,8 @@ impl Socket {
                 topic,
                 payload,
                 reference,
-                before,
-                online,
+                before: replaced_join,
+                online: online_hold,
                 cost,
                 permit,
             },
@@ -396,7 +416,7 @@ impl Socket {
     /// Takes a token from the agent's rate limit for joins and signed events on the main socket.
     ///
     /// # Errors
-    /// `rate_limited`
+    /// Fails with `rate_limited` if no token is left.
     pub fn take_signed_event(&self) -> Result<(), Refusal> {
         let Some(agent) = self.principal.agent else {
             return Ok(());
@@ -432,10 +452,10 @@ impl Socket {
     }
 
     /// Removes a join from the session, if present.
-    fn forget(&self, outlet: OutletId) -> Option<Join<Arc<JoinActor>>> {
+    fn forget(&self, subscriber_id: OutletId) -> Option<Join<Arc<JoinActor>>> {
         self.session
             .lock()
-            .remove(|join| join.outlet.id() == outlet)
+            .remove(|join| join.outlet.id() == subscriber_id)
     }
 
     pub fn close(&self, code: CloseCode, reason: &str) {
@@ -447,12 +467,12 @@ impl Socket {
     }
 }
 
-/// The error for a message to an unknown or unjoined topic.
-fn not_there(why: impl Into<String>) -> Refusal {
-    Refusal::saying(ErrorCode::UnmatchedTopic, why)
+/// Returns the error for a message to a topic that is unknown or not joined.
+fn not_there(explanation: impl Into<String>) -> Refusal {
+    Refusal::saying(ErrorCode::UnmatchedTopic, explanation)
 }
 
-/// What a reply to a message echoes.
+/// Returns the `join_ref` and `ref` that the reply to a message must echo.
 fn refs_of<'a>(message: &'a Inbound<'_>) -> (&'a Ref, &'a Ref) {
     (&message.join_ref, &message.reference)
 }
@@ -494,7 +514,8 @@ impl Connection for Socket {
     fn end_if_idle(&self, now_ms: u64) {
         let silent_ms = now_ms.saturating_sub(self.life.heard_at_ms());
         let limits = &self.core.limits;
-        // While the node has stopped reading, it cannot hear the pings of a healthy worker.
+        // While backpressure pauses reading, the node does not see a worker's heartbeats. The
+        // silence then does not mean that the worker is blocked.
         let is_reading =
             self.in_flight.load(Ordering::Relaxed) < limits.requests_in_flight_per_socket_max;
         let is_blocked = is_reading && silent_ms >= self.silence_max_ms.load(Ordering::Relaxed);
@@ -509,18 +530,19 @@ impl Connection for Socket {
 }
 
 impl JoinOwner for Socket {
-    fn join_failed(&self, outlet: OutletId) {
-        if let Some(join) = self.forget(outlet) {
+    fn join_failed(&self, subscriber_id: OutletId) {
+        if let Some(join) = self.forget(subscriber_id) {
             join.handle.end();
         }
     }
 }
 
-/// A payload that outlives the buffer it was read from.
+/// A copy of a message's payload, which outlives the read buffer.
 #[derive(Clone, Debug)]
 pub enum OwnedPayload {
     Json(Json),
-    /// JSON that contained lone surrogates: the sanitised form and the original text.
+    /// JSON that contained unpaired UTF-16 surrogates. The fields are the sanitised JSON and the
+    /// original text.
     Cut(Json, Box<str>),
     /// Data of a binary push.
     Binary(Bytes),
@@ -531,8 +553,8 @@ impl From<Payload<'_>> for OwnedPayload {
         match payload {
             Payload::Json(raw) => {
                 let json = Json::from_raw(raw);
-                let is_cut = json.as_str() != raw.get() && has_lone_surrogates(raw.get());
-                if is_cut {
+                let was_sanitised = json.as_str() != raw.get() && has_lone_surrogates(raw.get());
+                if was_sanitised {
                     Self::Cut(json, raw.get().into())
                 } else {
                     Self::Json(json)
@@ -545,7 +567,7 @@ impl From<Payload<'_>> for OwnedPayload {
 
 impl OwnedPayload {
     /// # Errors
-    /// The payload is binary.
+    /// Fails if the payload is binary.
     pub fn json(&self) -> Result<&Json, Refusal> {
         match self {
             Self::Json(json) | Self::Cut(json, _) => Ok(json),
@@ -553,14 +575,15 @@ impl OwnedPayload {
         }
     }
 
-    /// The original JSON text, for callers that rejoin surrogate pairs split across chunks.
+    /// Returns the original JSON text. Callers need it to reassemble surrogate pairs that were
+    /// split across chunks.
     ///
     /// # Errors
-    /// The payload is binary.
+    /// Fails if the payload is binary.
     pub fn as_sent(&self) -> Result<&str, Refusal> {
         match self {
-            Self::Cut(_, sent) => Ok(sent),
-            whole => whole.json().map(Json::as_str),
+            Self::Cut(_, original) => Ok(original),
+            other => other.json().map(Json::as_str),
         }
     }
 }

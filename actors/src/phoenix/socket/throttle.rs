@@ -1,8 +1,8 @@
 //! Throttles pushes that exceed their rate.
 //!
-//! A reconnecting client sends its backlog at once, and rejecting part of it would leave gaps in
-//! the text. Such pushes are delayed instead, which slows the peer down. A peer that stays above
-//! the rate is eventually rejected.
+//! A reconnecting client sends its backlog of chunks all at once, and rejecting some of them would
+//! leave gaps in the text. Such pushes are delayed instead, which slows the client down. If a
+//! client stays above the rate, its pushes are eventually rejected.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,17 +11,19 @@ use super::Socket;
 
 /// Longest delay of one push.
 const WAIT_MS_MAX: u64 = 1_000;
-/// How long pushes may be delayed continuously. Heartbeats queue behind them, and clients time
-/// those out after 10 s or more.
+/// How long pushes may be delayed without a break. Heartbeats wait behind the delayed pushes, and
+/// clients time out a heartbeat after 10 seconds or more.
 const BEHIND_MS_MAX: u64 = 5_000;
 
-/// Start of the current run of delayed pushes, in monotonic milliseconds; 0 if there is none.
+/// When the current series of delayed pushes began, in monotonic milliseconds, or 0 if no push is
+/// being delayed.
 #[derive(Default)]
 pub(super) struct Throttle(AtomicU64);
 
 impl Throttle {
-    /// The delay for a push that the rate allows in `wait_ms`; `None` if it need not wait or a
-    /// limit is exceeded.
+    /// Returns how long to delay a push that the rate limit would allow in `wait_ms`. Returns
+    /// `None` if the push does not need to wait, or if the delay would exceed one of the limits
+    /// above.
     fn wait_ms(&self, wait_ms: u64, now_ms: u64) -> Option<u64> {
         if wait_ms == 0 {
             self.0.store(0, Ordering::Relaxed);
@@ -41,8 +43,8 @@ impl Throttle {
 }
 
 impl Socket {
-    /// Delays a push until its rate allows it, if that is soon. `wait_ms` maps the current time to
-    /// the remaining wait.
+    /// Delays a push until its rate limit allows it, unless that would take too long. `wait_ms`
+    /// takes the current time and returns the remaining wait.
     pub async fn throttle(&self, mut wait_ms: impl FnMut(u64) -> u64) {
         loop {
             let now_ms = self.core.environment.monotonic_ms();

@@ -1,4 +1,5 @@
-//! Accepts and dials the TCP connections between nodes.
+//! Accepts TCP connections from other nodes, and opens (dials) connections to them. Addresses to
+//! dial come from the configuration, from DNS and from other nodes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,14 +20,14 @@ use super::preamble::{self, Failure};
 use crate::stream::Io;
 use crate::tls::Certificates;
 
-/// Interval between checks for due dials.
+/// How often the dialler checks for addresses that are due to be dialled.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay after a failed dial.
 const RETRY: Backoff = Backoff {
     first_ms: 200,
     max_ms: 3_000,
 };
-/// How long to skip an address that turned out to be this process.
+/// How long to skip an address that turned out to belong to this process.
 const SELF_DIAL_PAUSE_MS: u64 = 60_000;
 /// Interval between lookups of `cluster.dns`.
 const DNS_EVERY_MS: u64 = 5_000;
@@ -37,7 +38,7 @@ const DIALS_MAX: usize = 32;
 
 /// Accepts connections from other nodes.
 pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Certificates>>) {
-    let places = Arc::new(Semaphore::new(nodes.limits.cluster_handshakes_max));
+    let handshake_permits = Arc::new(Semaphore::new(nodes.limits.cluster_handshakes_max));
     while let Some(accepted) = nodes.stop.run_until_cancelled(listener.accept()).await {
         let stream = match accepted {
             Ok((stream, _)) => stream,
@@ -48,7 +49,7 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
             }
         };
 
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = handshake_permits.clone().try_acquire_owned() else {
             nodes.metrics.connection("refused");
             continue;
         };
@@ -56,7 +57,7 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
         let nodes = nodes.clone();
         let tls = tls.clone();
         nodes.clone().tasks.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             let address = stream
                 .peer_addr()
                 .map(|address| address.to_string())
@@ -98,10 +99,10 @@ async fn accept(
 
 async fn dial(
     nodes: &Arc<Nodes>,
-    place: &str,
+    address: &str,
     tls: Option<Arc<Certificates>>,
 ) -> Result<NodeKey, Failure> {
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(place)).await;
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     set_options(nodes, &stream)?;
     within(nodes, async {
@@ -131,15 +132,15 @@ fn first(certificates: Option<&[CertificateDer<'_>]>) -> Result<CertificateDer<'
 
 async fn within<T>(
     nodes: &Nodes,
-    agreeing: impl Future<Output = Result<T, Failure>>,
+    handshake: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let timeout = Duration::from_millis(nodes.limits.handshake_timeout_ms);
-    let agreed = tokio::time::timeout(timeout, agreeing).await;
-    agreed.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+    let result = tokio::time::timeout(timeout, handshake).await;
+    result.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
-/// Passes a connection to the fabric after the handshake, and ensures that it either opens or
-/// closes.
+/// Hands a connection to the transport after the handshake. Closes the connection if it does not
+/// open in time.
 fn open(
     nodes: &Arc<Nodes>,
     connection: &Arc<crate::fabric::Connection>,
@@ -147,17 +148,17 @@ fn open(
     was_accepted: bool,
 ) {
     nodes.metrics.connection("linked");
-    let Some(fabric) = nodes.fabric.get() else {
+    let Some(transport) = nodes.fabric.get() else {
         return nodes.slots.clear(connection);
     };
 
-    fabric.open(connection, io, was_accepted);
+    transport.open(connection, io, was_accepted);
     let timeout = Duration::from_millis(nodes.config.down_after_ms);
     let connection = connection.clone();
     nodes.tasks.spawn(async move {
         // A connection that has neither opened nor closed by the timeout is stuck.
-        let ended = tokio::time::timeout(timeout, connection.gone.cancelled()).await;
-        if ended.is_err() && !connection.is_open() {
+        let result = tokio::time::timeout(timeout, connection.gone.cancelled()).await;
+        if result.is_err() && !connection.is_open() {
             connection.cut.cancel();
         }
     });
@@ -174,7 +175,7 @@ fn set_options(nodes: &Nodes, stream: &TcpStream) -> io::Result<()> {
         .with_interval(probe)
         .with_retries(3);
 
-    // Elsewhere, a link with unacknowledged data is ended by its missing heartbeats.
+    // On other systems, missing heartbeats close a connection that has unacknowledged data.
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(Duration::from_millis(config.down_after_ms)))?;
     socket.set_tcp_keepalive(&keepalive)
@@ -191,16 +192,17 @@ fn outcome(failure: &Failure) -> &'static str {
     }
 }
 
-/// One address that is dialled.
+/// The dialling state of one address.
 #[derive(Default)]
 struct Target {
-    /// Which node is there, once that is known.
+    /// The name of the node at this address, once it is known.
     node: Option<SmolStr>,
     has_answered: bool,
     is_oneself: bool,
     is_dialling: bool,
     failures: u32,
     next_at_ms: u64,
+    /// The last error, which is stored so that a repeated error is logged only once.
     problem: String,
     source: Source,
 }
@@ -214,33 +216,38 @@ enum Source {
     Hint,
 }
 
+/// An address, and the result of dialling it.
 type Outcome = (String, Result<NodeKey, Failure>);
 
-/// Dials other nodes for as long as there is no link to them.
+/// Dials each known address whenever there is no connection to the node at that address.
 pub struct Dialler {
     nodes: Arc<Nodes>,
     tls: Option<Arc<Certificates>>,
     targets: BTreeMap<String, Target>,
     dialling: usize,
-    outcomes: (mpsc::Sender<Outcome>, mpsc::Receiver<Outcome>),
+    result_sender: mpsc::Sender<Outcome>,
+    result_receiver: mpsc::Receiver<Outcome>,
 }
 
 impl Dialler {
-    /// Starts with the configured seed peers.
+    /// Creates a dialler that knows the addresses in `cluster.peers`.
     pub fn new(nodes: Arc<Nodes>, tls: Option<Arc<Certificates>>) -> Self {
         let targets: BTreeMap<_, _> = nodes
             .config
             .peers
             .iter()
-            .map(|place| (place.clone(), Target::default()))
+            .map(|address| (address.clone(), Target::default()))
             .collect();
         nodes.set_unanswered(targets.len());
+
+        let (result_sender, result_receiver) = mpsc::channel(DIALS_MAX);
         Self {
             nodes,
             tls,
             targets,
             dialling: 0,
-            outcomes: mpsc::channel(DIALS_MAX),
+            result_sender,
+            result_receiver,
         }
     }
 
@@ -249,15 +256,16 @@ impl Dialler {
         let stop = self.nodes.stop.clone();
         let mut timer = tokio::time::interval(DIAL_INTERVAL);
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut ask_at_ms = 0;
+        let mut next_dns_lookup_ms = 0;
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                Some((place, result)) = self.outcomes.1.recv() => self.note(&place, result),
+                Some((address, result)) = self.result_receiver.recv() => self.note(&address, result),
                 _ = timer.tick() => {
                     let now_ms = self.nodes.now_ms();
-                    if now_ms >= ask_at_ms && self.nodes.config.dns.is_some() {
-                        ask_at_ms = now_ms + DNS_EVERY_MS;
+                    if now_ms >= next_dns_lookup_ms && self.nodes.config.dns.is_some() {
+                        next_dns_lookup_ms = now_ms + DNS_EVERY_MS;
                         self.ask().await;
                     }
                     self.take_hints(now_ms);
@@ -267,15 +275,15 @@ impl Dialler {
         }
     }
 
-    /// Dials the unlinked targets that are due.
+    /// Dials each address whose node is not connected and whose retry delay has passed.
     fn look(&mut self, now_ms: u64) {
-        for (place, target) in &mut self.targets {
-            let is_linked = target
+        for (address, target) in &mut self.targets {
+            let is_connected = target
                 .node
                 .as_ref()
                 .is_some_and(|node| self.nodes.slots.current(node).is_some());
             if target.is_dialling
-                || is_linked
+                || is_connected
                 || now_ms < target.next_at_ms
                 || self.dialling >= DIALS_MAX
             {
@@ -286,22 +294,22 @@ impl Dialler {
             self.dialling += 1;
             let nodes = self.nodes.clone();
             let tls = self.tls.clone();
-            let place = place.clone();
-            let outcomes = self.outcomes.0.clone();
+            let address = address.clone();
+            let result_sender = self.result_sender.clone();
             self.nodes.tasks.spawn(async move {
                 let dialled = nodes
                     .stop
-                    .run_until_cancelled(dial(&nodes, &place, tls))
+                    .run_until_cancelled(dial(&nodes, &address, tls))
                     .await;
                 if let Some(result) = dialled {
                     // The receiver is dropped only at shutdown.
-                    let _gone = outcomes.send((place, result)).await;
+                    let _ = result_sender.send((address, result)).await;
                 }
             });
         }
     }
 
-    fn note(&mut self, place: &str, result: Result<NodeKey, Failure>) {
+    fn note(&mut self, address: &str, result: Result<NodeKey, Failure>) {
         self.dialling -= 1;
         let now_ms = self.nodes.now_ms();
         if let Err(failure) = &result {
@@ -309,9 +317,9 @@ impl Dialler {
         }
 
         let nodes = self.nodes.clone();
-        let [chance] = nodes.environment.random();
-        let wait_ms = |failures| RETRY.jittered_ms(failures, 50..=100, chance);
-        let Some(target) = self.targets.get_mut(place) else {
+        let [random_byte] = nodes.environment.random();
+        let retry_delay_ms = |failures| RETRY.jittered_ms(failures, 50..=100, random_byte);
+        let Some(target) = self.targets.get_mut(address) else {
             return;
         };
 
@@ -323,7 +331,7 @@ impl Dialler {
                 target.has_answered = true;
                 target.failures = 0;
                 target.problem.clear();
-                target.next_at_ms = now_ms + wait_ms(0);
+                target.next_at_ms = now_ms + retry_delay_ms(0);
             }
             Err(Failure::Oneself) => target.next_at_ms = now_ms + SELF_DIAL_PAUSE_MS,
             Err(failure) => {
@@ -335,13 +343,21 @@ impl Dialler {
 
                 let problem = failure.to_string();
                 if problem == target.problem {
-                    tracing::debug!(place, problem, "still cannot connect to another node");
+                    tracing::debug!(
+                        place = address,
+                        problem,
+                        "still cannot connect to another node"
+                    );
                 } else {
-                    tracing::warn!(place, problem, "cannot connect to another node; retrying");
+                    tracing::warn!(
+                        place = address,
+                        problem,
+                        "cannot connect to another node; retrying"
+                    );
                     target.problem = problem;
                 }
 
-                target.next_at_ms = now_ms + wait_ms(target.failures);
+                target.next_at_ms = now_ms + retry_delay_ms(target.failures);
                 target.failures = target.failures.saturating_add(1);
             }
         }
@@ -349,37 +365,40 @@ impl Dialler {
         self.count_unanswered();
     }
 
+    /// Tells the membership how many addresses from the configuration or DNS have never responded.
     fn count_unanswered(&self) {
-        let is_awaited = |target: &&Target| {
+        let is_unanswered = |target: &&Target| {
             !target.has_answered && !target.is_oneself && target.source != Source::Hint
         };
-        let unanswered = self.targets.values().filter(is_awaited);
+        let unanswered = self.targets.values().filter(is_unanswered);
         self.nodes.set_unanswered(unanswered.count());
     }
 
     /// Replaces the addresses that came from `source`.
-    fn set(&mut self, source: Source, places: &[String]) {
-        self.targets.retain(|place, target| {
-            target.source != source || target.is_dialling || places.contains(place)
+    fn set(&mut self, source: Source, addresses: &[String]) {
+        self.targets.retain(|address, target| {
+            target.source != source || target.is_dialling || addresses.contains(address)
         });
-        for place in places {
-            self.targets.entry(place.clone()).or_insert_with(|| Target {
-                source,
-                ..Target::default()
-            });
+        for address in addresses {
+            self.targets
+                .entry(address.clone())
+                .or_insert_with(|| Target {
+                    source,
+                    ..Target::default()
+                });
         }
     }
 
-    /// Updates the targets from gossiped addresses.
+    /// Updates the targets with the addresses that other nodes have announced.
     fn take_hints(&mut self, now_ms: u64) {
-        let places: Vec<String> = self
+        let addresses: Vec<String> = self
             .nodes
             .hints
             .all(now_ms)
             .iter()
             .map(ToString::to_string)
             .collect();
-        self.set(Source::Hint, &places);
+        self.set(Source::Hint, &addresses);
     }
 
     /// Resolves `cluster.dns`.
@@ -389,20 +408,21 @@ impl Dialler {
             return;
         };
 
-        let answer = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(&name)).await;
-        let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let Some(found) =
-            FAILURES.note(answer.map_err(|error| format!("cannot resolve {name}: {error}")))
+        let lookup = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(&name)).await;
+        let lookup = lookup.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let Some(resolved) =
+            FAILURES.note(lookup.map_err(|error| format!("cannot resolve {name}: {error}")))
         else {
             return;
         };
 
-        let addresses: Vec<String> = found
+        let addresses: Vec<String> = resolved
             .take(self.nodes.limits.cluster_peers_max)
             .map(|address| address.to_string())
             .collect();
 
-        // Addresses that left DNS are no longer dialled, but existing links stay.
+        // An address that has been removed from DNS is no longer dialled, but an existing
+        // connection stays open.
         self.set(Source::Dns, &addresses);
         self.count_unanswered();
     }

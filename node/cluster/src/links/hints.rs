@@ -1,5 +1,5 @@
-//! Address gossip: nodes share their own and their peers' addresses, so one seed is enough to find
-//! the cluster.
+//! Address gossip. Nodes send each other their own addresses and the addresses of their peers, so a
+//! new node needs only one configured address to find the entire cluster.
 
 use std::collections::BTreeMap;
 
@@ -20,47 +20,49 @@ pub struct Hints {
 }
 
 impl Hints {
-    /// Holds at most `most` addresses.
-    pub fn new(most: usize) -> Self {
+    /// Creates a table that stores at most `addresses_max` addresses.
+    pub fn new(addresses_max: usize) -> Self {
         Self {
-            most,
+            most: addresses_max,
             addresses: Mutex::default(),
         }
     }
 
     pub fn note(&self, address: &SmolStr, now_ms: u64) {
         let mut addresses = self.addresses.lock();
-        if let Some(told_at_ms) = addresses.get_mut(address) {
-            *told_at_ms = now_ms;
+        if let Some(announced_at_ms) = addresses.get_mut(address) {
+            *announced_at_ms = now_ms;
             return;
         }
-        addresses.retain(|_, told_at_ms| now_ms.saturating_sub(*told_at_ms) < KEPT_MS);
+        addresses.retain(|_, announced_at_ms| now_ms.saturating_sub(*announced_at_ms) < KEPT_MS);
         if addresses.len() < self.most {
             addresses.insert(address.clone(), now_ms);
         }
     }
 
-    /// The unexpired addresses.
+    /// Returns the addresses that have not expired.
     pub fn all(&self, now_ms: u64) -> Vec<SmolStr> {
         let addresses = self.addresses.lock();
         let fresh = addresses
             .iter()
-            .filter(|(_, told_at_ms)| now_ms.saturating_sub(**told_at_ms) < KEPT_MS);
+            .filter(|(_, announced_at_ms)| now_ms.saturating_sub(**announced_at_ms) < KEPT_MS);
         fresh.map(|(address, _)| address.clone()).collect()
     }
 }
 
-/// The periodic gossip of a node.
+/// The information about the cluster that a node sends with each heartbeat.
 pub struct Gossip {
     /// The node's advertised address.
     pub own: Option<SmolStr>,
     /// A sample of peer addresses.
     pub others: Vec<SmolStr>,
+    /// Which other nodes this node can reach.
     pub sightings: Option<Vec<Sighting>>,
 }
 
 impl Nodes {
-    /// This node's gossip, with a varying sample of peer addresses.
+    /// Returns this node's gossip. If there are many peers, it contains a random sample of their
+    /// addresses.
     pub(crate) fn known_nodes(&self) -> Gossip {
         let mut others: Vec<SmolStr> = self
             .all_peers()
@@ -81,7 +83,7 @@ impl Nodes {
         }
     }
 
-    /// Broadcasts this node's presence over the fallback transport.
+    /// Announces this node to all other nodes over the fallback transport (Redis).
     pub(crate) fn announce(&self) {
         let Some(fallback) = &self.fallback else {
             return;
@@ -95,14 +97,14 @@ impl Nodes {
         };
         if let Ok(frame) = Frame::encode(&header, &[]) {
             // Announcements are periodic, so a dropped one needs no retry.
-            let _taken = fallback.announce(frame);
+            let _ = fallback.announce(frame);
         }
     }
 
     /// Records the addresses gossiped in a frame's header.
     pub(crate) fn note_addresses(&self, header: &Header) {
-        let told = header.others.iter().chain(&header.address);
-        for address in told.filter(|address| Some(*address) != self.address.as_ref()) {
+        let announced = header.others.iter().chain(&header.address);
+        for address in announced.filter(|address| Some(*address) != self.address.as_ref()) {
             if self.config.may_dial(address) {
                 self.hints.note(address, self.now_ms());
             }

@@ -1,10 +1,13 @@
-//! The link to one other node. One actor per node name carries the session and all traffic, so the
-//! node's messages and its up and down events arrive in one order.
+//! The actor that handles all traffic with one other node (a *link*). Because there is only one
+//! actor for each node name, the node's messages and its up and down events are delivered in one
+//! order.
 //!
-//! `Link::carrier` picks the transport per peer and direction. Frames switch to Redis at once when
-//! the direct connection ends, and after `cluster.suspect_after_ms` when it is silent or the peer
-//! reports receiving nothing. They switch back as soon as it is healthy. The session prevents loss,
-//! duplicates and reordering across a switch. Direct traffic never waits for Redis.
+//! `choose_carrier` selects the transport (the *carrier*) separately for each peer and
+//! direction. Frames switch to Redis immediately when the direct connection closes. They also
+//! switch after `cluster.suspect_after_ms` if the connection is silent or the peer reports that it
+//! receives nothing. They switch back as soon as the direct connection is healthy again. The
+//! [`Session`] numbers and acknowledges frames, so a switch never loses, duplicates or reorders
+//! messages. Direct traffic never waits for Redis.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +26,7 @@ use super::hints::Gossip;
 use super::nodes::Nodes;
 use super::peer::{Direct, LinkMessage, Open, Peer, State, Via};
 
-/// The empty frame sent to a process before a session exists.
+/// Returns the empty frame that is sent to a process before a session with it exists.
 fn no_session() -> Outgoing {
     Outgoing {
         epoch: 0,
@@ -34,7 +37,8 @@ fn no_session() -> Outgoing {
     }
 }
 
-/// An ack-only frame could not be sent; its acknowledgement goes out with the next tick.
+/// Records that an acknowledgement-only frame could not be sent, so that the next tick sends the
+/// acknowledgement.
 fn give_back_bare(state: &mut State) {
     if let Some(open) = state.open.as_mut() {
         open.session.give_back_bare();
@@ -58,24 +62,24 @@ impl Actor for Link {
     async fn handle(
         &self,
         myself: ActorRef<LinkMessage>,
-        notice: LinkMessage,
+        message: LinkMessage,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        self.take(&myself, notice);
+        self.take(&myself, message);
         Ok(())
     }
 }
 
 impl Link {
-    fn take(&self, myself: &ActorRef<LinkMessage>, notice: LinkMessage) {
-        match notice {
-            LinkMessage::Frame(via, frame, _held) => self.take_frame(via, *frame),
+    fn take(&self, myself: &ActorRef<LinkMessage>, message: LinkMessage) {
+        match message {
+            LinkMessage::Frame(via, frame, _pending_bytes) => self.take_frame(via, *frame),
             LinkMessage::Opened(connection) => {
-                let heard_at_ms = self.nodes.now_ms();
+                let now_ms = self.nodes.now_ms();
                 let replaced = self.peer.state.lock().direct.replace(Direct {
                     connection,
-                    heard_at_ms,
-                    peer_confirmed_ms: heard_at_ms,
+                    heard_at_ms: now_ms,
+                    peer_confirmed_ms: now_ms,
                 });
                 if let Some(replaced) = replaced {
                     replaced.connection.cut.cancel();
@@ -97,7 +101,8 @@ impl Link {
                 self.pump();
             }
             LinkMessage::Wake => {
-                // Cleared first, so that a concurrent push triggers another wake-up.
+                // The flag is cleared first, so that a message that is queued concurrently causes
+                // another wake-up.
                 self.peer.is_woken.store(false, Ordering::Release);
                 self.pump();
             }
@@ -112,16 +117,17 @@ impl Link {
         }
     }
 
-    /// Progress is unknown after a crash, so this keeps the membership and resets the session.
+    /// Recovers from a crash of this actor. It is unknown which messages were delivered, so the
+    /// session is reset. The membership is kept.
     fn recover(&self) {
         // A pending wake-up may have been lost in the crash.
         self.peer.is_woken.store(false, Ordering::Release);
-        let up = self.nodes.up(&self.peer.name);
+        let live_key = self.nodes.up(&self.peer.name);
         let mut state = self.peer.state.lock();
         match state
             .open
             .as_mut()
-            .filter(|open| Some(&open.key) == up.as_ref())
+            .filter(|open| Some(&open.key) == live_key.as_ref())
         {
             Some(open) => {
                 self.nodes
@@ -134,11 +140,10 @@ impl Link {
             None => {
                 let open = state.open.as_ref().map(|open| open.key.clone());
                 drop(state);
-                let changes = [open.map(Change::Down), up.map(Change::Up)];
-                changes
-                    .into_iter()
-                    .flatten()
-                    .for_each(|change| self.apply(change, "its link crashed"));
+                let changes = [open.map(Change::Down), live_key.map(Change::Up)];
+                for change in changes.into_iter().flatten() {
+                    self.apply(change, "its link crashed");
+                }
             }
         }
 
@@ -160,22 +165,22 @@ impl Link {
             return self.greet(&key);
         }
 
-        let heard = LivenessReport {
+        let report = LivenessReport {
             key: key.clone(),
             draining: header.draining,
             goodbye: header.goodbye,
             sightings: header.sightings.clone(),
         };
-        match self.nodes.heard(&heard, now_ms) {
+        match self.nodes.heard(&report, now_ms) {
             Ok(changes) => {
                 let why = if header.goodbye {
                     "the node announced that it is shutting down"
                 } else {
                     "the node has restarted"
                 };
-                changes
-                    .into_iter()
-                    .for_each(|change| self.apply(change, why));
+                for change in changes {
+                    self.apply(change, why);
+                }
             }
             Err(refusal) => return self.nodes.refuse(&key, &refusal),
         }
@@ -194,9 +199,9 @@ impl Link {
             direct.heard_at_ms = now_ms;
         }
 
-        if let Some(direct) = direct
-            .as_mut()
-            .filter(|direct| direct.connection.id == header.hears)
+        // The header names the direct connection on which the peer has recently received frames.
+        if let Some(direct) = direct.as_mut()
+            && direct.connection.id == header.hears
         {
             direct.peer_confirmed_ms = now_ms;
         }
@@ -210,21 +215,22 @@ impl Link {
         }
 
         if header.echo_us > 0
-            && let Some(taken) = now_us.checked_sub(header.echo_us.saturating_add(header.held_us))
+            && let Some(elapsed_us) =
+                now_us.checked_sub(header.echo_us.saturating_add(header.held_us))
         {
-            *round_trip_us = Some(taken);
-            self.nodes.metrics.round_trip(taken);
+            *round_trip_us = Some(elapsed_us);
+            self.nodes.metrics.round_trip(elapsed_us);
         }
 
-        // Epoch 0 means that the sender has no session yet; it is announcing itself and gets a
-        // reply.
+        // Epoch 0 means that the sender has no session yet. Such a frame only announces the sender
+        // and contains no messages.
         let mut received = None;
         if header.epoch > 0 && header.to.is_some() {
-            let before = open.session.counts();
+            let counts_before = open.session.counts();
             received = Some(open.session.receive(frame));
             self.nodes
                 .metrics
-                .dropped(open.session.counts().messages_dropped - before.messages_dropped);
+                .dropped(open.session.counts().messages_dropped - counts_before.messages_dropped);
         }
 
         drop(state);
@@ -234,9 +240,9 @@ impl Link {
                 self.raise_reset(key.clone());
             }
             inline::scope(|| {
-                received
-                    .items
-                    .for_each(|item| self.take_message(&key, &item))
+                for item in received.items {
+                    self.take_message(&key, &item);
+                }
             });
         }
 
@@ -252,9 +258,9 @@ impl Link {
             .is_some_and(|open| open.key == *key)
     }
 
-    /// Answers a broadcast announcement. That alone does not mark the sender up, since it may be a
-    /// replay from a dead process; a frame addressed to this incarnation must have been sent during
-    /// its lifetime.
+    /// Replies to a broadcast announcement. An announcement alone does not mark its sender as up,
+    /// because it could be a replay from a dead process. The reply makes the sender address a frame
+    /// to this process, which proves that the sender was alive after this process started.
     fn greet(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
@@ -336,27 +342,29 @@ impl Link {
             state.direct = None;
         }
 
-        let is_due = now_ms >= state.heartbeat_at_ms;
-        let owes = state
+        let is_heartbeat_due = now_ms >= state.heartbeat_at_ms;
+        let has_pending_ack = state
             .open
             .as_ref()
             .is_some_and(|open| open.session.has_pending_ack());
         drop(state);
 
-        // Done by the link actor, so that it cannot race with a frame from the node.
-        if is_due && self.nodes.forget(&self.peer) {
+        // The link actor removes an unused peer itself, so that the removal cannot race with a
+        // frame from that node.
+        if is_heartbeat_due && self.nodes.forget(&self.peer) {
             return myself.stop(None);
         }
 
         self.pump();
-        if is_due {
+        if is_heartbeat_due {
             self.heartbeat();
-        } else if owes {
+        } else if has_pending_ack {
             self.answer();
         }
     }
 
-    /// The fallback transport, if it is up. Direct connections have odd ids.
+    /// Returns the fallback transport if it is up. Its id is even, because direct connections have
+    /// odd ids.
     fn fallback(&self) -> Option<Carrier> {
         let connection = self.nodes.fallback.as_ref()?.connection()?;
         Some(Carrier {
@@ -365,7 +373,8 @@ impl Link {
         })
     }
 
-    /// Picks the direct connection, unless it is silent or the peer receives nothing on it.
+    /// Chooses the transport for the next frames. The direct connection is preferred, unless it is
+    /// silent or the peer receives nothing on it.
     fn carrier(&self, state: &State, now_ms: u64) -> Option<Carrier> {
         let fallback = self.fallback();
         let Some(direct) = &state.direct else {
@@ -404,13 +413,13 @@ impl Link {
         }
 
         while let Some(open) = state.open.as_mut() {
-            let Some(out) = open.session.poll(now_ms, carrier) else {
+            let Some(outgoing) = open.session.poll(now_ms, carrier) else {
                 break;
             };
 
             let key = open.key.clone();
             state.sent_at_ms = now_ms;
-            if !self.put(&state, carrier, &key, &out, now_us, None) {
+            if !self.put(&state, carrier, &key, &outgoing, now_us, None) {
                 if let Some(open) = state.open.as_mut() {
                     open.session.give_back();
                 }
@@ -428,7 +437,7 @@ impl Link {
         }
     }
 
-    /// Sends an ack-only frame over the current transport.
+    /// Sends an acknowledgement-only frame over the current transport.
     fn answer(&self) {
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
@@ -440,18 +449,18 @@ impl Link {
             return;
         };
 
-        let out = open.session.bare();
+        let outgoing = open.session.bare();
         let key = open.key.clone();
-        if !self.put(&state, carrier, &key, &out, now_us, None) {
+        if !self.put(&state, carrier, &key, &outgoing, now_us, None) {
             give_back_bare(&mut state);
         }
     }
 
-    /// Sends a heartbeat on the current transport, and also on a bypassed direct connection, so
-    /// that both ends notice when it recovers.
+    /// Sends a heartbeat on the current transport. A direct connection that is currently bypassed
+    /// also gets a heartbeat, so that both ends notice when the connection recovers.
     fn heartbeat(&self) {
-        // Called before locking, because it locks every peer's state.
-        let known_nodes = self.nodes.known_nodes();
+        // This must be called before locking, because it locks the state of every peer.
+        let gossip = self.nodes.known_nodes();
         let now_ms = self.nodes.now_ms();
         let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
@@ -467,40 +476,42 @@ impl Link {
             .as_mut()
             .map(|open| (open.key.clone(), open.session.bare()));
 
-        let mut is_taken = false;
+        let mut was_sent = false;
         if let Some(connection) = direct {
-            // A new incarnation has no session yet.
-            let out = open
+            // If the peer has restarted, there is no session with the new process yet.
+            let outgoing = open
                 .iter()
                 .find(|(key, _)| *key == connection.peer)
-                .map(|(_, out)| out.clone());
-            let out = out.unwrap_or_else(no_session);
+                .map(|(_, outgoing)| outgoing.clone());
+            let outgoing = outgoing.unwrap_or_else(no_session);
             let carrier = Carrier {
                 id: connection.id,
                 reliable: true,
             };
-            is_taken |= self.put(
+            was_sent |= self.put(
                 &state,
                 carrier,
                 &connection.peer,
-                &out,
+                &outgoing,
                 now_us,
-                Some(&known_nodes),
+                Some(&gossip),
             );
         }
 
-        if let (Some((key, out)), Some(carrier)) =
-            (open, carrier.filter(|carrier| !carrier.reliable))
+        if let Some((key, outgoing)) = open
+            && let Some(carrier) = carrier
+            && !carrier.reliable
         {
-            is_taken |= self.put(&state, carrier, &key, &out, now_us, Some(&known_nodes));
+            was_sent |= self.put(&state, carrier, &key, &outgoing, now_us, Some(&gossip));
         }
 
-        if !is_taken {
+        if !was_sent {
             give_back_bare(&mut state);
         }
     }
 
-    /// The id of the direct connection if it recently received a frame, otherwise 0.
+    /// Returns the id of the direct connection if a frame has recently arrived on it, and 0
+    /// otherwise.
     fn hears(&self, state: &State, now_ms: u64) -> u64 {
         let direct = state
             .direct
@@ -509,37 +520,37 @@ impl Link {
         direct.map_or(0, |direct| direct.connection.id)
     }
 
-    /// Sends one frame immediately; returns whether the transport accepted it.
+    /// Sends one frame immediately. Returns whether the transport accepted the frame.
     fn put(
         &self,
         state: &State,
         carrier: Carrier,
         to: &NodeKey,
-        out: &Outgoing,
+        outgoing: &Outgoing,
         now_us: u64,
-        known_nodes: Option<&Gossip>,
+        gossip: Option<&Gossip>,
     ) -> bool {
-        let (echo_us, heard_us) = state.echo.unwrap_or((0, now_us));
+        let (echo_us, received_at_us) = state.echo.unwrap_or((0, now_us));
         let mut header = Header {
             sent_us: now_us,
             echo_us,
-            held_us: now_us.saturating_sub(heard_us),
+            held_us: now_us.saturating_sub(received_at_us),
             hears: self.hears(state, now_us / 1_000),
-            ..out.header(self.nodes.header(Some(to.clone())))
+            ..outgoing.header(self.nodes.header(Some(to.clone())))
         };
 
         if let Some(Gossip {
             own,
             others,
             sightings,
-        }) = known_nodes
+        }) = gossip
         {
             header.address.clone_from(own);
             header.others.clone_from(others);
             header.sightings.clone_from(sightings);
         }
 
-        let frame = match Frame::encode(&header, &out.items) {
+        let frame = match Frame::encode(&header, &outgoing.items) {
             Ok(frame) => frame,
             Err(error) => {
                 tracing::error!(%error, "cannot encode a frame for another node, so the frame was not sent");
@@ -555,7 +566,8 @@ impl Link {
                 .is_some_and(|fallback| fallback.send(to, frame));
         }
 
-        // Never send over a connection to a different incarnation of the node.
+        // The connection may lead to a different process of the same node, which must not get this
+        // frame.
         let direct = state.direct.as_ref().map(|direct| &direct.connection);
         direct.is_some_and(|connection| {
             connection.id == carrier.id && connection.peer == *to && connection.send(&frame)

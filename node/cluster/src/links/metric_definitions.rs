@@ -1,4 +1,4 @@
-//! The metrics of the links between nodes: name, unit, labels and help text, in one place.
+//! The names, units, labels and help texts of the metrics about connections between nodes.
 
 use muster_actors::metric_definitions::{Label, histogram};
 use muster_actors::metrics;
@@ -17,7 +17,7 @@ metrics! {
         isolated: Gauge = "cluster_isolated", "1 while this node reaches none of its expected peers";
         links: Family<Label, Gauge> = "cluster_links", "Links to live nodes, by the transport in use";
         outbox_bytes: Gauge = "cluster_outbox" in Bytes, "Messages queued or in flight to other nodes";
-        // From 50 microseconds, as on one machine, to 3 seconds.
+        // The buckets range from 50 microseconds, which is typical on one machine, to 3 seconds.
         round_trip_seconds: Histogram = "cluster_round_trip" in Seconds,
             "Round-trip time to other nodes", histogram(0.000_05, 16);
         dropped: Counter = "cluster_messages_dropped",

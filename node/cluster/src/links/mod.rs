@@ -1,4 +1,6 @@
-//! The links to the other nodes: dialling, handshake, one actor for each peer, and their status.
+//! The links to the other nodes. A link is the reliable, ordered message channel to one node, and
+//! is run by its own actor. This module also opens the connections that links use, and reports the
+//! status of the cluster.
 
 pub(crate) mod connections;
 pub(crate) mod hints;

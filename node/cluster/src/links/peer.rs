@@ -1,4 +1,6 @@
-//! State of one remote node: its session, its connection and the messages of its link actor.
+//! The state of one remote node, including its session and its direct connection, and the messages
+//! to its link actor. The link actor handles all traffic with that node. A session is the numbered,
+//! acknowledged stream of frames exchanged with one process of the node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -28,13 +30,14 @@ pub enum LinkMessage {
     Opened(Arc<Connection>),
     /// The connection with this id has closed.
     Closed(u64),
+    /// New messages have been queued for sending.
     Wake,
     Tick,
-    /// The outbox overflowed, and the session with this process was reset.
+    /// The queue of outgoing messages overflowed, so the session with this process was reset.
     Overflowed(NodeKey),
     /// The link actor was restarted after a crash.
     Crashed,
-    /// Send this node's state to the peer at once.
+    /// Sends a heartbeat immediately, so that the peer learns of a change in this node's state.
     Tell,
 }
 
@@ -61,6 +64,7 @@ pub struct Peer {
     pub(crate) actor: Mutex<Option<ActorRef<LinkMessage>>>,
     /// The node's advertised address.
     pub(crate) address: Mutex<Option<SmolStr>>,
+    /// Whether a [`LinkMessage::Wake`] is already on its way to the actor.
     pub(crate) is_woken: AtomicBool,
     /// Bytes of received frames that the actor has not yet processed.
     pending_bytes: AtomicUsize,
@@ -70,17 +74,20 @@ pub struct Peer {
 pub(crate) struct State {
     pub(crate) open: Option<Open>,
     pub(crate) direct: Option<Direct>,
+    /// When the next heartbeat is due, on the monotonic clock.
     pub(crate) heartbeat_at_ms: u64,
     /// When messages were last sent, on the monotonic clock.
     pub(crate) sent_at_ms: u64,
-    /// The last frame's send time (peer's clock) and arrival time (local clock), in microseconds.
+    /// When the last frame was sent (by the peer's clock) and when it arrived (by the local clock),
+    /// in microseconds. Outgoing frames echo this, so that the peer can measure the round trip.
     pub(crate) echo: Option<(u64, u64)>,
     /// Last round trip, in microseconds.
     pub(crate) round_trip_us: Option<u64>,
     /// When the current transport was chosen, on the monotonic clock.
     pub(crate) carrier_since_ms: u64,
+    /// The transport that currently carries the frames.
     pub(crate) carrier: Option<Carrier>,
-    /// Sessions with this node that were reset.
+    /// The number of times that the session with this node was reset.
     pub(crate) resets: u64,
 }
 
@@ -90,13 +97,13 @@ pub(crate) struct Open {
     pub(crate) session: Session,
 }
 
-/// A connection that is open.
+/// An open direct connection to the node.
 pub(crate) struct Direct {
     pub(crate) connection: Arc<Connection>,
     /// When the last frame arrived, on the monotonic clock.
     pub(crate) heard_at_ms: u64,
-    /// When the connection was opened or the peer last confirmed receiving on it, in monotonic
-    /// milliseconds.
+    /// When the peer last confirmed that it receives frames on this connection, in monotonic
+    /// milliseconds. Initially, this is when the connection opened.
     pub(crate) peer_confirmed_ms: u64,
 }
 
@@ -112,7 +119,7 @@ impl Peer {
         })
     }
 
-    /// The advertised address, if the node is up.
+    /// Returns the node's advertised address if the node is up.
     pub fn address_if_up(&self) -> Option<SmolStr> {
         let is_up = self.state.lock().open.is_some();
         if is_up {
@@ -122,10 +129,10 @@ impl Peer {
         }
     }
 
-    /// Whether a tick has nothing to do: the direct connection has worked both ways since
-    /// `recent_ms`, and no heartbeat or acknowledgement is due.
+    /// Returns whether a tick would have nothing to do. This is the case if the direct connection
+    /// has worked in both directions since `recent_ms`, and no heartbeat or acknowledgement is due.
     pub fn can_skip_tick(&self, now_ms: u64, recent_ms: u64) -> bool {
-        /// On a busy link another frame follows within this time, and carries the acknowledgement.
+        /// On a busy link, another frame follows within this time and carries the acknowledgement.
         const NEXT_FRAME_MS: u64 = 200;
         let state = self.state.lock();
         let (Some(direct), Some(open), Some(carrier)) = (&state.direct, &state.open, state.carrier)
@@ -140,32 +147,29 @@ impl Peer {
             && (!open.session.has_pending_ack() || now_ms < state.sent_at_ms + NEXT_FRAME_MS)
     }
 
-    pub fn tell(&self, notice: LinkMessage) {
+    pub fn tell(&self, message: LinkMessage) {
         let actor = self.actor.lock().clone();
         if let Some(actor) = actor {
-            // A link stops only when its node is removed.
-            let _gone = actor.cast(notice);
+            // Sending fails only if the link has stopped because its node was removed.
+            let _ = actor.cast(message);
         }
     }
 
     /// Passes a frame to the link and counts its `bytes` as pending.
     pub fn take(self: &Arc<Self>, via: Via, frame: Frame, bytes: usize) {
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.tell(LinkMessage::Frame(
-            via,
-            Box::new(frame),
-            PendingBytes {
-                peer: self.clone(),
-                bytes,
-            },
-        ));
+        let pending = PendingBytes {
+            peer: self.clone(),
+            bytes,
+        };
+        self.tell(LinkMessage::Frame(via, Box::new(frame), pending));
     }
 
     pub fn pending_bytes(&self) -> usize {
         self.pending_bytes.load(Ordering::Relaxed)
     }
 
-    /// Outgoing bytes that are queued or in flight.
+    /// Returns the number of outgoing bytes that are queued or not yet acknowledged.
     pub fn backlog(&self) -> usize {
         self.state
             .lock()
@@ -180,16 +184,16 @@ impl Peer {
         }
     }
 
-    /// Queues a message; `false` if the process is not up or a size limit is exceeded.
+    /// Queues a message. Returns `false` if the process is not up or a size limit is exceeded.
     pub fn send(&self, nodes: &Nodes, to: &NodeKey, message: Bytes) -> bool {
         let mut state = self.state.lock();
         let Some(open) = state.open.as_mut().filter(|open| open.key == *to) else {
             return false;
         };
 
-        let before = open.session.counts();
+        let counts_before = open.session.counts();
         let pushed = open.session.push(message, nodes.next_epoch());
-        let dropped = open.session.counts().messages_dropped - before.messages_dropped;
+        let dropped = open.session.counts().messages_dropped - counts_before.messages_dropped;
         drop(state);
         nodes.metrics.dropped(dropped);
         match pushed {

@@ -1,19 +1,19 @@
-//! The handshake on a new connection: two nodes identify themselves, check that they are
-//! compatible, and decide whether this connection becomes their link.
+//! The handshake on a new connection. The two nodes identify themselves, check that they are
+//! compatible, and decide whether this connection becomes the active connection between them.
 //!
 //! ```text
-//! dials                     accepts
-//!   magic · Hello  ───────►
-//!                  ◄─────── magic · Hello, or Refused
-//!   Agreed, or Refused ───►
-//! then the node of the smaller name decides:
-//!                            Stand: this is the link
-//!                            Ask: do you still hold that one?  ◄─► Held
-//!                            Refused: there is a link
+//! initiator                 acceptor
+//!   magic, Hello  ────────►
+//!                 ◄──────── magic, Hello or Refused
+//!   Agreed or Refused ────►
 //! ```
 //!
-//! Each message is a length (2 bytes, big endian) and MessagePack with field names. Messages have a
-//! size limit, and the whole handshake has a timeout.
+//! The node whose name sorts first then decides. It sends `Stand` to use the new connection, or
+//! `Refused` to keep an existing connection. Before refusing, it sends `Ask` to check that the
+//! other node still has the existing connection, and the other node replies with `Held`.
+//!
+//! Each message is a two-byte big-endian length, followed by MessagePack with field names. Messages
+//! have a size limit, and the handshake as a whole has a timeout.
 
 use std::io;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ const WORD_BYTES_MAX: usize = 1_024;
 /// A peer's rejection reason is truncated to this length.
 const REASON_CHARS_MAX: usize = 300;
 
-/// A handshake message.
+/// A handshake message. The names of the variants and fields are part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum HandshakeMessage {
     Hello {
@@ -51,20 +51,21 @@ enum HandshakeMessage {
     },
     Refused {
         reason: String,
+        /// Whether the reason is that the two nodes are already connected.
         #[serde(default)]
         is_linked: bool,
     },
+    /// The initiator accepts the acceptor's `Hello`.
     Agreed,
+    /// The new connection becomes the active connection.
     Stand,
-    Ask {
-        connection: u64,
-    },
-    Held {
-        held: bool,
-    },
+    /// Asks whether the other node still has the connection with this id.
+    Ask { connection: u64 },
+    /// The reply to `Ask`.
+    Held { held: bool },
 }
 
-/// Why a connection does not become the link.
+/// The reason why a handshake did not produce an active connection.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     #[error("{0}")]
@@ -72,28 +73,30 @@ pub enum Failure {
     /// The peer does not speak this protocol.
     #[error("the peer sent a malformed handshake")]
     Malformed,
+    /// This node rejected the other node.
     #[error("{0}")]
     Refused(String),
-    /// The other node refused.
+    /// The other node rejected this node.
     #[error("refused by the other node: {0}")]
     RefusedByPeer(String),
-    /// The address is this process's own.
+    /// The address belongs to this process.
     #[error("the address belongs to this node itself, not to another node")]
     Oneself,
-    /// A link to that node already exists.
+    /// There is already an active connection to that node.
     #[error("already connected to {0}")]
     Linked(NodeKey),
 }
 
-/// Runs the handshake. The returned connection is already registered as the link in
-/// [`Nodes::slots`].
+/// Runs the handshake. The returned connection is already registered in [`Nodes::slots`] as the
+/// active connection to its node.
 pub async fn agree(
     nodes: &Nodes,
     io: &mut Io,
     certificate: Option<&CertificateDer<'_>>,
-    is_dialled: bool,
+    is_initiator: bool,
 ) -> Result<Arc<Connection>, Failure> {
-    let (key, id) = if is_dialled {
+    let (key, id) = if is_initiator {
+        // Direct connections have odd ids.
         let id = u64::from_be_bytes(nodes.environment.random()) | 1;
         greet(nodes, io, certificate, id).await?
     } else {
@@ -120,8 +123,8 @@ async fn greet(
     io.write_all(&MAGIC).await?;
     say(io, &hello(nodes, id)).await?;
     hear_magic(io).await?;
-    let theirs = hear(io).await?;
-    match check(nodes, &theirs, certificate) {
+    let peer_hello = hear(io).await?;
+    match check(nodes, &peer_hello, certificate) {
         Ok((key, connection)) if connection == id => {
             say(io, &HandshakeMessage::Agreed).await?;
             Ok((key, id))
@@ -137,14 +140,14 @@ async fn be_greeted(
     certificate: Option<&CertificateDer<'_>>,
 ) -> Result<(NodeKey, u64), Failure> {
     hear_magic(io).await?;
-    let theirs = hear(io).await?;
+    let peer_hello = hear(io).await?;
     io.write_all(&MAGIC).await?;
-    let (key, id) = match check(nodes, &theirs, certificate) {
+    let (key, id) = match check(nodes, &peer_hello, certificate) {
         // Even ids are reserved for the fallback transport.
         Ok((_, id)) if id.is_multiple_of(2) => return Err(Failure::Malformed),
-        Ok(theirs) => theirs,
+        Ok(identity) => identity,
         Err(Failure::Oneself) => {
-            // Reply anyway, so that the dialler detects the self-connection too.
+            // The reply lets the initiator also detect that it has connected to itself.
             say(io, &hello(nodes, 0)).await?;
             return Err(Failure::Oneself);
         }
@@ -159,18 +162,16 @@ async fn be_greeted(
     }
 }
 
-/// The side of the node with the smaller name, which picks the link.
+/// Decides whether the new connection becomes the active connection. This runs on the node whose
+/// name sorts first.
 async fn decide(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) -> Result<(), Failure> {
-    let slots = &nodes.slots;
-    if let Err(current) = slots.stand(connection) {
+    let connections = &nodes.slots;
+    if let Err(current) = connections.stand(connection) {
         if current.peer == connection.peer && !current.cut.is_cancelled() {
-            say(
-                io,
-                &HandshakeMessage::Ask {
-                    connection: current.id,
-                },
-            )
-            .await?;
+            let request = HandshakeMessage::Ask {
+                connection: current.id,
+            };
+            say(io, &request).await?;
 
             match hear(io).await? {
                 HandshakeMessage::Held { held: true } => {
@@ -181,7 +182,7 @@ async fn decide(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) -> Res
             }
         }
 
-        if !slots.replace(connection).await {
+        if !connections.replace(connection).await {
             return Err(refuse_linked(io, &connection.peer).await);
         }
     }
@@ -224,30 +225,25 @@ fn hello(nodes: &Nodes, connection: u64) -> HandshakeMessage {
     }
 }
 
-/// Validates the peer's hello and returns its identity.
+/// Validates the peer's `Hello`, and returns the peer's identity and the connection id.
 fn check(
     nodes: &Nodes,
-    word: &HandshakeMessage,
+    message: &HandshakeMessage,
     certificate: Option<&CertificateDer<'_>>,
 ) -> Result<(NodeKey, u64), Failure> {
-    let (version, version_min, cluster, node, incarnation, connection) = match word {
-        HandshakeMessage::Hello {
-            version,
-            version_min,
-            cluster,
-            node,
-            incarnation,
-            connection,
-        } => (
-            *version,
-            *version_min,
-            cluster,
-            node,
-            *incarnation,
-            *connection,
-        ),
-        HandshakeMessage::Refused { reason, .. } => return Err(by_peer(reason)),
-        _ => return Err(Failure::Malformed),
+    if let HandshakeMessage::Refused { reason, .. } = message {
+        return Err(by_peer(reason));
+    }
+    let &HandshakeMessage::Hello {
+        version,
+        version_min,
+        ref cluster,
+        ref node,
+        incarnation,
+        connection,
+    } = message
+    else {
+        return Err(Failure::Malformed);
     };
 
     if !is_name(cluster) || !is_name(node) {
@@ -292,44 +288,42 @@ fn check(
 /// Sends the reason to the peer if this node is the one rejecting.
 async fn refuse(io: &mut Io, failure: Failure) -> Failure {
     if let Failure::Refused(reason) = &failure {
-        // Best effort: the reason is also logged locally.
-        let _told = say(
-            io,
-            &HandshakeMessage::Refused {
-                reason: reason.clone(),
-                is_linked: false,
-            },
-        )
-        .await;
+        let message = HandshakeMessage::Refused {
+            reason: reason.clone(),
+            is_linked: false,
+        };
+        // A failure to send is ignored, because the reason is also logged locally.
+        let _ = say(io, &message).await;
     }
 
     failure
 }
 
 async fn refuse_linked(io: &mut Io, peer: &NodeKey) -> Failure {
-    let word = HandshakeMessage::Refused {
+    let message = HandshakeMessage::Refused {
         reason: "the two nodes are already connected".to_owned(),
         is_linked: true,
     };
-    let _told = say(io, &word).await;
+    let _ = say(io, &message).await;
     Failure::Linked(peer.clone())
 }
 
 fn by_peer(reason: &str) -> Failure {
-    let shown = reason
+    let printable = reason
         .chars()
         .filter(|char| !char.is_control())
         .take(REASON_CHARS_MAX)
         .collect();
-    Failure::RefusedByPeer(shown)
+    Failure::RefusedByPeer(printable)
 }
 
-async fn say(io: &mut Io, word: &HandshakeMessage) -> Result<(), Failure> {
-    let bytes = rmp_serde::to_vec_named(word).map_err(io::Error::other)?;
+async fn say(io: &mut Io, message: &HandshakeMessage) -> Result<(), Failure> {
+    let bytes = rmp_serde::to_vec_named(message).map_err(io::Error::other)?;
     let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
-    let mut message = length.to_be_bytes().to_vec();
-    message.extend(bytes);
-    io.write_all(&message).await?;
+    let mut buffer = length.to_be_bytes().to_vec();
+    buffer.extend(bytes);
+
+    io.write_all(&buffer).await?;
     io.flush().await?;
     Ok(())
 }
@@ -344,7 +338,8 @@ async fn hear_magic(io: &mut Io) -> Result<(), Failure> {
     }
 }
 
-/// Reads exactly one message: the bytes after it belong to ractor_cluster.
+/// Reads exactly one message. It must not read ahead, because the bytes after the handshake belong
+/// to ractor_cluster.
 async fn hear(io: &mut Io) -> Result<HandshakeMessage, Failure> {
     let length = usize::from(io.read_u16().await?);
     if length > WORD_BYTES_MAX {

@@ -1,9 +1,11 @@
-//! Keeps one connection per remote node as its link, and makes both ends agree on it.
+//! Keeps one active connection to each remote node, and helps both ends agree on which connection
+//! that is.
 //!
-//! When two nodes dial each other at once, or one redials after losing a connection that the other
-//! still holds, the node with the smaller name decides. It accepts the first connection. A later
-//! one replaces it only if the peer says that it no longer holds the first. So a late dial cannot
-//! displace a healthy link, and a half-open link is replaced at once.
+//! There can be two connections if two nodes dial each other at the same time, or if one node
+//! redials while the other has not noticed that the old connection is dead. The node whose name
+//! sorts first then decides. It accepts the first connection, and replaces that connection only if
+//! the peer says that it no longer has it. A late dial therefore cannot displace a healthy
+//! connection, while a half-open connection is replaced immediately.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,14 +19,15 @@ use crate::fabric::Connection;
 /// Time allowed for a replaced connection to close.
 const GONE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The links, by the name of the node.
+/// The connections to each remote node, by node name.
 #[derive(Default)]
 pub struct Slots(Mutex<HashMap<SmolStr, Slot>>);
 
 #[derive(Default)]
 struct Slot {
     current: Option<Arc<Connection>>,
-    /// Connections in handshake; bounded by the limits on concurrent handshakes and dials.
+    /// The ids of the connections that are still in their handshake. The limits on concurrent
+    /// handshakes and dials bound this set.
     candidates: HashSet<u64>,
 }
 
@@ -34,8 +37,8 @@ impl Slot {
     }
 }
 
-/// Guards a connection in handshake. Dropping it before `agreed`, as on a timeout, removes the
-/// connection.
+/// A guard for a connection that is in its handshake. If the guard is dropped before
+/// [`Self::agreed`] is called, for example after a timeout, the connection is removed and closed.
 pub struct Candidate<'a> {
     slots: &'a Slots,
     connection: Arc<Connection>,
@@ -43,14 +46,14 @@ pub struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Keeps the connection, which is now the link.
+    /// Keeps the connection, because the handshake has made it the active connection.
     pub fn agreed(mut self) {
         self.is_agreed = true;
     }
 }
 
 impl Slots {
-    /// Registers a connection as a candidate for the link.
+    /// Registers a connection whose handshake is in progress.
     pub fn consider(&self, connection: &Arc<Connection>) -> Candidate<'_> {
         self.0
             .lock()
@@ -66,7 +69,7 @@ impl Slots {
         }
     }
 
-    /// The link to a node.
+    /// Returns the active connection to a node.
     pub fn current(&self, name: &str) -> Option<Arc<Connection>> {
         self.0
             .lock()
@@ -74,7 +77,7 @@ impl Slots {
             .and_then(|slot| slot.current.clone())
     }
 
-    /// Whether this connection is the link, or may become it.
+    /// Returns whether a connection is active or still in its handshake.
     pub fn holds(&self, name: &str, id: u64) -> bool {
         let slots = self.0.lock();
         let Some(slot) = slots.get(name) else {
@@ -87,7 +90,8 @@ impl Slots {
         is_current || slot.candidates.contains(&id)
     }
 
-    /// Makes a connection the link, or fails with the existing one.
+    /// Makes a connection the active connection. Fails with the existing connection if there
+    /// already is one.
     pub fn stand(&self, connection: &Arc<Connection>) -> Result<(), Arc<Connection>> {
         let mut slots = self.0.lock();
         let slot = slots.entry(connection.peer.name.clone()).or_default();
@@ -100,14 +104,13 @@ impl Slots {
         }
     }
 
-    /// Makes a connection the link, and waits for the previous one to close.
+    /// Closes the active connection, if any, and makes `connection` active instead. Returns `false`
+    /// if the old connection does not close in time.
     pub async fn replace(&self, connection: &Arc<Connection>) -> bool {
         while let Err(current) = self.stand(connection) {
             current.cut.cancel();
-            if tokio::time::timeout(GONE_TIMEOUT, current.gone.cancelled())
-                .await
-                .is_err()
-            {
+            let closed = tokio::time::timeout(GONE_TIMEOUT, current.gone.cancelled()).await;
+            if closed.is_err() {
                 return false;
             }
             self.clear(&current);
@@ -132,13 +135,10 @@ impl Slots {
     }
 
     pub fn cut_all(&self) {
-        for current in self
-            .0
-            .lock()
-            .values()
-            .filter_map(|slot| slot.current.as_ref())
-        {
-            current.cut.cancel();
+        for slot in self.0.lock().values() {
+            if let Some(current) = &slot.current {
+                current.cut.cancel();
+            }
         }
     }
 }

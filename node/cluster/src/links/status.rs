@@ -1,4 +1,4 @@
-//! How the cluster looks from this node, for operators.
+//! The status of the cluster as this node sees it, which is reported to operators.
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Members;
@@ -108,7 +108,7 @@ impl Status {
 }
 
 impl NodeStatus {
-    /// This node's own entry, which has no link details.
+    /// Returns this node's own entry, which has no connection details.
     #[must_use]
     pub fn oneself(key: &NodeKey, draining: bool) -> Self {
         Self {
@@ -137,8 +137,8 @@ impl Nodes {
         let mut nodes: Vec<NodeStatus> = self
             .known()
             .iter()
-            .map(|known| {
-                self.node_status(known, self.find_peer(&known.key.name).as_deref(), now_ms)
+            .map(|record| {
+                self.node_status(record, self.find_peer(&record.key.name).as_deref(), now_ms)
             })
             .collect();
         nodes.push(NodeStatus {
@@ -156,18 +156,20 @@ impl Nodes {
         }
     }
 
-    fn node_status(&self, known: &PeerRecord, peer: Option<&Peer>, now_ms: u64) -> NodeStatus {
+    fn node_status(&self, record: &PeerRecord, peer: Option<&Peer>, now_ms: u64) -> NodeStatus {
         let mut status = NodeStatus {
             is_self: false,
-            state: known.liveness.into(),
-            heard_ms_ago: now_ms.saturating_sub(known.heard_at_ms),
-            ..NodeStatus::oneself(&known.key, known.draining)
+            state: record.liveness.into(),
+            heard_ms_ago: now_ms.saturating_sub(record.heard_at_ms),
+            ..NodeStatus::oneself(&record.key, record.draining)
         };
 
         let Some(peer) = peer else { return status };
         status.address = peer.address.lock().as_ref().map(ToString::to_string);
         let state = peer.state.lock();
-        if let Some(carrier) = state.carrier.filter(|_| known.is_up()) {
+        if record.is_up()
+            && let Some(carrier) = state.carrier
+        {
             let fallback = self.fallback.as_ref().map(|fallback| fallback.name());
             status.transport = if carrier.reliable {
                 Some("direct")
@@ -188,9 +190,9 @@ impl Nodes {
     }
 }
 
-/// Logs changes to the set of nodes that some peers cannot reach.
+/// Logs a change in the set of nodes that some of their peers cannot reach.
 pub fn log_partition(before: &Members, now: &Members) {
-    let names = |members: &Members| -> Vec<SmolStr> {
+    let unreachable_names = |members: &Members| -> Vec<SmolStr> {
         members
             .nodes
             .iter()
@@ -198,7 +200,7 @@ pub fn log_partition(before: &Members, now: &Members) {
             .map(|member| member.key.name.clone())
             .collect()
     };
-    match (names(before), names(now)) {
+    match (unreachable_names(before), unreachable_names(now)) {
         (before, now) if before == now => {}
         (_, now) if now.is_empty() => tracing::info!("all nodes reach each other again"),
         (_, now) => {

@@ -1,5 +1,6 @@
-//! Supervises the link actors. A crashed link is restarted and its session reset, because its
-//! progress is unknown.
+//! Supervises the link actors, each of which handles the traffic with one other node. A crashed
+//! actor is restarted, and its session is reset because it is unknown which messages were
+//! delivered.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use super::nodes::Nodes;
 use super::peer::{LinkMessage, Peer};
 
-/// The supervisor takes no messages.
+/// The supervisor's message type. The supervisor receives no messages.
 pub struct Nothing;
 
 impl ractor::Message for Nothing {}
@@ -33,13 +34,13 @@ impl Actor for LinkSupervisor {
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
         if let SupervisionEvent::ActorFailed(cell, error) = event {
-            let is_its = |peer: &Arc<Peer>| {
+            let owns_crashed_actor = |peer: &Arc<Peer>| {
                 peer.actor
                     .lock()
                     .as_ref()
                     .is_some_and(|actor| actor.get_id() == cell.get_id())
             };
-            if let Some(peer) = self.nodes.all_peers().into_iter().find(is_its) {
+            if let Some(peer) = self.nodes.all_peers().into_iter().find(owns_crashed_actor) {
                 tracing::error!(peer = %peer.name, %error, "the link to another node crashed; restarting the link");
                 self.nodes.begin_link(&peer);
                 peer.tell(LinkMessage::Crashed);

@@ -1,8 +1,8 @@
-//! Connecting to Redis: address and credentials from the URL, TLS, and a bound on the size of one
-//! reply.
+//! Opens the connection to Redis. This module parses the address and credentials from the URL, sets
+//! up TLS, and limits the size of each message from Redis.
 //!
-//! RESP3 (Redis 6 or newer, or Valkey) lets one connection both publish and subscribe. A message
-//! longer than any frame ends the connection.
+//! The RESP3 protocol (Redis 6 or newer, or Valkey) lets one connection both publish and subscribe.
+//! A message that is longer than the largest possible frame closes the connection.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -53,19 +53,19 @@ pub type Opened = (
 );
 
 impl Server {
-    /// Parses the settings. `answer_bytes_max` bounds one Redis message, and `timeout` the wait for
-    /// a reply.
+    /// Parses the settings. `response_bytes_max` limits the size of one message from Redis, and
+    /// `timeout` limits the wait for a reply.
     ///
-    /// Fails on invalid settings. The message never includes the URL.
+    /// Fails if the settings are invalid. The error message never includes the URL.
     pub fn new(
         config: &ClusterConfig,
         url: &str,
         timeout: Duration,
-        answer_bytes_max: usize,
+        response_bytes_max: usize,
     ) -> Result<Self, ConfigError> {
-        let refused = |problem: &str| ConfigError(format!("cluster.redis_url: {problem}"));
+        let invalid = |problem: &str| ConfigError(format!("cluster.redis_url: {problem}"));
         let info = url.into_connection_info().map_err(|_| {
-            refused("must be redis://USER:PASSWORD@HOST:PORT, rediss://… for TLS, or redis+unix:///PATH")
+            invalid("must be redis://USER:PASSWORD@HOST:PORT, rediss://… for TLS, or redis+unix:///PATH")
         })?;
         let address = match info.addr() {
             ConnectionAddr::Tcp(host, port) => Address::Tcp(host.clone(), *port),
@@ -84,13 +84,13 @@ impl Server {
                 Address::Tls(host.clone(), *port, connector.map_err(ConfigError)?)
             }
             ConnectionAddr::TcpTls { .. } => {
-                return Err(refused(
+                return Err(invalid(
                     "certificate verification cannot be disabled; set `cluster.redis_ca` to trust your CA",
                 ));
             }
             ConnectionAddr::Unix(path) => Address::Unix(path.clone()),
             _ => {
-                return Err(refused(
+                return Err(invalid(
                     "this type of address is not supported. Use a URL that begins with redis://, rediss:// or \
                 redis+unix://",
                 ));
@@ -108,32 +108,32 @@ impl Server {
             address,
             info,
             timeout,
-            answer_bytes_max,
+            answer_bytes_max: response_bytes_max,
         })
     }
 
-    /// Opens a connection whose push messages go to `pushed`. The consumer must reset `unread` to 0
-    /// after each message or reply.
+    /// Opens a connection whose pub/sub messages go to `push_handler`. The caller must reset
+    /// `unparsed_bytes` to 0 after each message or reply.
     ///
     /// Fails if Redis is unreachable or rejects the connection. The error never includes the
     /// password.
     pub async fn open(
         &self,
-        pushed: impl redis::aio::AsyncPushSender,
-        unread: Arc<AtomicUsize>,
+        push_handler: impl redis::aio::AsyncPushSender,
+        unparsed_bytes: Arc<AtomicUsize>,
     ) -> Result<Opened, String> {
         let connecting = async {
             let io = self.stream().await.map_err(|error| error.to_string())?;
-            unread.store(0, Ordering::Relaxed);
+            unparsed_bytes.store(0, Ordering::Relaxed);
             let io = Bounded {
                 io,
-                unread,
+                unread: unparsed_bytes,
                 max: self.answer_bytes_max,
             };
 
             let config = AsyncConnectionConfig::new()
                 .set_response_timeout(Some(self.timeout))
-                .set_push_sender(pushed);
+                .set_push_sender(push_handler);
             let opened = MultiplexedConnection::new_with_config(&self.info, io, config).await;
             let (connection, driver) = opened.map_err(|error| self.describe(&error))?;
             let driver: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(driver);
@@ -180,7 +180,7 @@ impl Server {
         let stream = TcpStream::connect((host, port)).await?;
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
-        // The kernel counts these in seconds.
+        // The kernel counts keepalive times in whole seconds.
         let probe = self.timeout.max(Duration::from_secs(1));
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(probe).with_interval(probe))?;
         #[cfg(target_os = "linux")]
@@ -190,12 +190,12 @@ impl Server {
 }
 
 fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
-    let refused = |problem: String| ConfigError(format!("cluster.redis_ca: {problem}"));
+    let invalid = |problem: String| ConfigError(format!("cluster.redis_ca: {problem}"));
     let roots = ca
         .map_or_else(|| Ok(tls::system_roots()), tls::trusted)
-        .map_err(refused)?;
+        .map_err(invalid)?;
     if roots.is_empty() {
-        return Err(refused(
+        return Err(invalid(
             "must be set to a CA certificate file, because the system has no trusted certificates"
                 .into(),
         ));
@@ -204,8 +204,8 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
     tls::client_config(roots).map_err(|error| ConfigError(error.to_string()))
 }
 
-/// A stream that fails when one message exceeds `max`. The client library would otherwise buffer
-/// whatever length Redis announces.
+/// A stream that fails if one message exceeds `bytes_max`. The Redis client library would otherwise
+/// buffer a message of any length.
 struct Bounded {
     io: Io,
     /// Bytes read since the last complete message or reply.

@@ -1,18 +1,22 @@
-//! Encrypts frames for Redis, which is untrusted: it cannot read, forge, alter or replay a frame,
-//! nor redirect it to another node or incarnation.
+//! Encrypts frames before they are sent through Redis, which is not trusted. Redis cannot read,
+//! forge, alter or replay a frame, and cannot redirect it to another node or process. It can only
+//! lose or delay frames. An encrypted frame is called an *envelope*, and has this layout:
 //!
 //! ```text
-//! format (1 byte) · stream (16) · number (8, big endian) · frame, sealed with ChaCha20-Poly1305 (16 more)
+//! format version    1 byte
+//! sender id         16 bytes
+//! sequence number   8 bytes, big endian
+//! frame             encrypted with ChaCha20-Poly1305, which adds a 16-byte tag
 //! ```
 //!
-//! Each process derives its own key (HKDF-SHA256) from the cluster secret, the cluster name and the
-//! *stream*, a random id drawn at startup. The envelope's number can therefore be the nonce without
-//! ever repeating. The channel name, which includes the recipient's incarnation, is authenticated
-//! with the frame. Numbers within a stream only rise; a replayed or overtaken envelope is dropped.
-//! The frame names its sender, and any holder of the secret is trusted.
+//! Each process chooses a random sender id at startup, and derives its own key (HKDF-SHA256) from
+//! that id, the cluster secret and the cluster name. The sequence number can therefore serve as the
+//! nonce without ever repeating under the same key. The channel name, which identifies the
+//! recipient's process, is authenticated together with the frame. A sender's sequence numbers only
+//! increase, so an envelope that is replayed or arrives out of order is dropped.
 //!
-//! Encrypting is as simple as signing, and hides agents' data from Redis, which can only lose or
-//! delay frames. Certificates, which tie a peer to a node name, apply to direct links only.
+//! The frame itself names the node that sent it, and any process that knows the secret is trusted.
+//! Certificates, which tie a peer to a node name, apply only to direct connections.
 
 use std::sync::Arc;
 
@@ -24,7 +28,7 @@ use muster_actors::runtime::cache::Cache;
 
 /// The format version, which is an envelope's first byte.
 const FORM: u8 = 1;
-/// Size of a stream id.
+/// The size of a sender id.
 const STREAM_BYTES: usize = 16;
 /// Size of the plaintext header.
 const HEAD_BYTES: usize = 1 + STREAM_BYTES + 8;
@@ -32,9 +36,9 @@ const HEAD_BYTES: usize = 1 + STREAM_BYTES + 8;
 pub const OVERHEAD_BYTES: usize = HEAD_BYTES + MAX_TAG_LEN;
 /// The HKDF context label.
 const PURPOSE: &[u8] = b"muster cluster envelope 1";
-/// Bound on streams tracked for replay protection; the least recently active is evicted. Each
-/// stream is one process, so a replay becomes possible only after a node has outlived this many
-/// peers.
+/// The number of senders that are tracked for replay protection. Beyond this limit, the least
+/// recently active sender is evicted. Each sender is one process, so a replay becomes possible only
+/// after a node has outlived this many other processes.
 const STREAMS_MAX: usize = 4_096;
 
 type Stream = [u8; STREAM_BYTES];
@@ -43,7 +47,8 @@ type Stream = [u8; STREAM_BYTES];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     Malformed,
-    /// Not sealed by a cluster member for this channel, or modified in transit.
+    /// The envelope was not encrypted by a cluster member for this channel, or was modified in
+    /// transit.
     Forged,
     /// This envelope or a later one was already accepted.
     Repeated,
@@ -76,16 +81,16 @@ impl Secret {
         }
     }
 
-    /// Derives a stream's key. Derivation fails only for invalid lengths, which cannot occur here.
-    fn key(&self, stream: &Stream) -> Option<LessSafeKey> {
-        let derived = Salt::new(HKDF_SHA256, stream).extract(self.secret.as_bytes());
+    /// Derives a sender's key. Derivation fails only for invalid lengths, which cannot occur here.
+    fn key(&self, sender_id: &Stream) -> Option<LessSafeKey> {
+        let derived = Salt::new(HKDF_SHA256, sender_id).extract(self.secret.as_bytes());
         let info = [PURPOSE, self.cluster.as_bytes()];
         let key = UnboundKey::from(derived.expand(&info, &CHACHA20_POLY1305).ok()?);
         Some(LessSafeKey::new(key))
     }
 }
 
-/// Seals what this process sends.
+/// Encrypts the frames that this process sends.
 pub struct Sealer {
     key: LessSafeKey,
     stream: Stream,
@@ -93,12 +98,12 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// `stream` must be a fresh random id.
+    /// Creates a sealer. `sender_id` must be a fresh random value.
     #[must_use]
-    pub fn new(secret: &Secret, stream: Stream) -> Option<Self> {
+    pub fn new(secret: &Secret, sender_id: Stream) -> Option<Self> {
         Some(Self {
-            key: secret.key(&stream)?,
-            stream,
+            key: secret.key(&sender_id)?,
+            stream: sender_id,
             last: 0,
         })
     }
@@ -108,7 +113,7 @@ impl Sealer {
         self.stream
     }
 
-    /// Puts a frame into an envelope for one channel.
+    /// Encrypts a frame for one channel.
     #[must_use]
     pub fn seal(&mut self, channel: &str, frame: &[u8]) -> Option<Vec<u8>> {
         self.last = self.last.checked_add(1)?;
@@ -129,9 +134,9 @@ impl Sealer {
     }
 }
 
-/// The associated data: header and channel name.
-fn authenticated(head: &[u8], channel: &str) -> Vec<u8> {
-    [head, channel.as_bytes()].concat()
+/// Returns the data that is authenticated but not encrypted: the header and the channel name.
+fn authenticated(header: &[u8], channel: &str) -> Vec<u8> {
+    [header, channel.as_bytes()].concat()
 }
 
 fn nonce(number: u64) -> Nonce {
@@ -140,13 +145,14 @@ fn nonce(number: u64) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// A stream from which a valid envelope has been received.
+/// A sender from which a valid envelope has been received.
 #[derive(Clone)]
 struct VerifiedStream {
     key: Arc<LessSafeKey>,
     last: u64,
 }
 
+/// Decrypts the frames that this process receives, and detects replays.
 pub struct Opener {
     secret: Secret,
     known: Cache<Stream, VerifiedStream>,
@@ -155,7 +161,6 @@ pub struct Opener {
 /// A decrypted envelope.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Opened {
-    /// The sender's stream id.
     pub stream: Stream,
     pub frame: Vec<u8>,
 }
@@ -169,37 +174,44 @@ impl Opener {
         }
     }
 
-    /// Decrypts an envelope received on `channel`. Rejects forged, replayed and malformed ones.
+    /// Decrypts an envelope that was received on `channel`. Fails if the envelope is malformed,
+    /// forged or replayed.
     pub fn open(&mut self, channel: &str, mut envelope: Vec<u8>) -> Result<Opened, Refused> {
         if envelope.len() < OVERHEAD_BYTES || envelope[0] != FORM {
             return Err(Refused::Malformed);
         }
 
         let authenticated = authenticated(&envelope[..HEAD_BYTES], channel);
-        let (stream, number) = envelope[1..HEAD_BYTES].split_at(STREAM_BYTES);
-        let stream: Stream = stream.try_into().map_err(|_| Refused::Malformed)?;
-        let number = u64::from_be_bytes(number.try_into().map_err(|_| Refused::Malformed)?);
-        let known = self.known.get(&stream);
-        let key = known.as_ref().map(|known| known.key.clone());
+        let (sender_id, sequence_number) = envelope[1..HEAD_BYTES].split_at(STREAM_BYTES);
+        let sender_id: Stream = sender_id.try_into().map_err(|_| Refused::Malformed)?;
+        let sequence_number =
+            u64::from_be_bytes(sequence_number.try_into().map_err(|_| Refused::Malformed)?);
+        let sender = self.known.get(&sender_id);
+        let key = sender.as_ref().map(|sender| sender.key.clone());
         let key = key
-            .or_else(|| self.secret.key(&stream).map(Arc::new))
+            .or_else(|| self.secret.key(&sender_id).map(Arc::new))
             .ok_or(Refused::Forged)?;
-        let sealed = &mut envelope[HEAD_BYTES..];
+        let ciphertext = &mut envelope[HEAD_BYTES..];
         let length = key
-            .open_in_place(nonce(number), Aad::from(authenticated), sealed)
+            .open_in_place(nonce(sequence_number), Aad::from(authenticated), ciphertext)
             .map_err(|_| Refused::Forged)?
             .len();
 
-        if known.is_some_and(|known| number <= known.last) {
+        if sender.is_some_and(|sender| sequence_number <= sender.last) {
             return Err(Refused::Repeated);
         }
 
-        self.known
-            .insert(stream, VerifiedStream { key, last: number });
+        self.known.insert(
+            sender_id,
+            VerifiedStream {
+                key,
+                last: sequence_number,
+            },
+        );
         envelope.truncate(HEAD_BYTES + length);
         envelope.drain(..HEAD_BYTES);
         Ok(Opened {
-            stream,
+            stream: sender_id,
             frame: envelope,
         })
     }

@@ -1,4 +1,4 @@
-//! The metrics of the transport over Redis: name, unit, labels and help text, in one place.
+//! The names, units, labels and help texts of the metrics about the Redis transport.
 
 use muster_actors::metric_definitions::{Label, histogram};
 use muster_actors::metrics;
@@ -18,7 +18,7 @@ metrics! {
         pub unheard: Counter = "cluster_redis_unheard", "Frames published to Redis that had no subscriber";
         pub received: Counter = "cluster_redis_received", "Valid frames from Redis";
         queue_bytes: Gauge = "cluster_redis_queue" in Bytes, "Frames queued for Redis";
-        // From 100 microseconds to 3 seconds.
+        // The buckets range from 100 microseconds to 3 seconds.
         pub publish_seconds: Histogram = "cluster_redis_publish" in Seconds,
             "Time until Redis acknowledges a published batch", histogram(0.000_1, 15);
         refused: Family<Label, Counter> = "cluster_redis_refused",

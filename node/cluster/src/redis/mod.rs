@@ -1,13 +1,14 @@
-//! Transport over Redis or Valkey pub/sub, for discovery and for nodes whose direct link is down or
-//! disabled.
+//! A transport over Redis or Valkey pub/sub. Nodes use it to discover each other, and to
+//! communicate when their direct connection is down or disabled.
 //!
-//! Each process subscribes to `muster:CLUSTER:NODE#INCARNATION` and to the broadcast channel
-//! `muster:CLUSTER`. One connection both publishes and subscribes. It is healthy while messages
-//! arrive, as the node's own announcements do on every heartbeat. When none do, or Redis times out,
-//! it is reopened, and the session resends the lost frames.
+//! Each process subscribes to its own channel, `muster:CLUSTER:NODE#INCARNATION`, and to the
+//! broadcast channel `muster:CLUSTER`. One Redis connection both publishes and subscribes. A
+//! healthy connection receives at least the node's own announcement on every heartbeat. If no
+//! messages arrive, or if Redis times out, the connection is reopened. The layer above then resends
+//! the lost frames.
 //!
-//! The outgoing queue is bounded (`limits.cluster_redis_queue_bytes_max`) and dropped when Redis
-//! goes down. Incoming frames are passed on without buffering.
+//! The outgoing queue is bounded (`limits.cluster_redis_queue_bytes_max`), and its contents are
+//! dropped when Redis goes down. Incoming frames are passed on without buffering.
 
 mod connect;
 mod envelope;
@@ -42,14 +43,15 @@ use self::reach::Reach;
 use super::transport::{Inbound, Transport, TransportStatus};
 use crate::config::ClusterConfig;
 
-/// Minimum secret length: anyone who can read from Redis can guess secrets offline.
+/// The minimum length of the secret. It must be long, because anyone who can read from Redis can
+/// try to guess it offline.
 const SECRET_BYTES_MIN: usize = 32;
-/// Size of a publish batch; its last frame may exceed this.
+/// The target size of a batch of publications. The batch's last frame may take it over this size.
 const BATCH_BYTES: usize = 512 * 1_024;
 /// Frames per publish batch.
 const BATCH_FRAMES_MAX: usize = 128;
-/// The reconnect delay, which grows after each connection that fails before it is stable.
-/// Well below the time after which a silent node is considered down.
+/// The reconnect delay, which grows after each connection that fails before it is stable. The
+/// maximum is well below the time after which a silent node is considered down.
 const RETRY: Backoff = Backoff {
     first_ms: 200,
     max_ms: 1_000,
@@ -58,7 +60,8 @@ const RETRY: Backoff = Backoff {
 const STEADY_MS: u64 = 10_000;
 /// Minimum interval between log lines about rejected messages.
 const LOG_EVERY_MS: u64 = 10_000;
-/// Allowance for Redis framing around an envelope, and for the replies to a publish batch.
+/// Extra space for the Redis framing around an encrypted frame, and for the replies to a batch of
+/// publications.
 const SLACK_BYTES: usize = 64 * 1_024;
 /// Time allowed for flushing the queue at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -67,17 +70,17 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Memory used by a queued frame in addition to its payload.
 const QUEUED_OVERHEAD_BYTES: usize = 96;
 
-/// A process's channel, or the broadcast channel if `key` is `None`. Names contain neither `:` nor
-/// `#`.
+/// Returns the name of a process's channel, or of the broadcast channel if `key` is `None`. The
+/// result is unambiguous, because cluster and node names contain neither `:` nor `#`.
 fn channel(cluster: &str, key: Option<&NodeKey>) -> String {
-    key.map_or_else(
-        || format!("muster:{cluster}"),
-        |key| format!("muster:{cluster}:{key}"),
-    )
+    match key {
+        Some(key) => format!("muster:{cluster}:{key}"),
+        None => format!("muster:{cluster}"),
+    }
 }
 
 struct Queued {
-    /// `None` for a broadcast.
+    /// The recipient, or `None` for a broadcast.
     to: Option<NodeKey>,
     channel: String,
     frame: Bytes,
@@ -102,7 +105,6 @@ struct Inner {
     environment: Environment,
     metrics: RedisMetrics,
     cluster: String,
-    /// This process's channel and the broadcast channel.
     own: String,
     all: String,
     heartbeat_ms: u64,
@@ -114,21 +116,30 @@ struct Inner {
     reach: Mutex<Reach>,
     sealer: Mutex<Sealer>,
     opener: Mutex<Opener>,
-    /// Connection counter. `is_up` says whether the current connection is usable.
+    /// The number of connections so far, which identifies the current connection.
     connection: AtomicU64,
     is_up: AtomicBool,
+    /// When the transport last went up or down.
     since_ms: AtomicU64,
     heard_at_ms: AtomicU64,
     problem: Mutex<String>,
-    /// Rejections since the last log line, and the time of that line.
-    unlogged_rejections: Mutex<(u64, Option<u64>)>,
+    /// The number of rejected messages since the last log line, and the time of that line.
+    unlogged_rejections: Mutex<UnloggedRejections>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
 
+/// The rejected messages that have not been logged yet.
+#[derive(Default)]
+struct UnloggedRejections {
+    count: u64,
+    /// When rejections were last logged, if ever.
+    last_logged_ms: Option<u64>,
+}
+
 /// Dependencies of the transport.
 pub struct Parts<'a> {
-    /// `[cluster]`.
+    /// The `[cluster]` section of the configuration.
     pub config: &'a ClusterConfig,
     pub url: &'a str,
     /// The secret that the nodes share.
@@ -140,15 +151,15 @@ pub struct Parts<'a> {
 }
 
 impl Redis {
-    /// Does not connect until [`Transport::start`]. Fails if the settings are invalid, or the
-    /// secret is missing or too short.
+    /// Creates the transport, which does not connect until [`Transport::start`] is called. Fails if
+    /// the settings are invalid, or if the secret is missing or too short.
     pub fn new(parts: Parts<'_>) -> Result<Self, RunError> {
         let Parts {
             config,
             url,
             secret,
             limits,
-            me,
+            me: local_node,
             environment,
             metrics,
         } = parts;
@@ -161,7 +172,7 @@ impl Redis {
         })?;
 
         let secret = Secret::new(secret, &config.name);
-        let answer_bytes_max = limits.cluster_message_bytes_max
+        let response_bytes_max = limits.cluster_message_bytes_max
             + ITEM_OVERHEAD_BYTES
             + FRAME_OVERHEAD_BYTES_MAX
             + envelope::OVERHEAD_BYTES
@@ -171,10 +182,10 @@ impl Redis {
         let sealer = Sealer::new(&secret, environment.random())
             .ok_or("cannot derive an encryption key from `MUSTER_CLUSTER_SECRET`")?;
         Ok(Self(Arc::new(Inner {
-            server: Server::new(config, url, timeout, answer_bytes_max)?,
+            server: Server::new(config, url, timeout, response_bytes_max)?,
             environment: environment.clone(),
             metrics,
-            own: channel(&config.name, Some(me)),
+            own: channel(&config.name, Some(local_node)),
             all: channel(&config.name, None),
             cluster: config.name.clone(),
             heartbeat_ms: config.heartbeat_ms,
@@ -234,11 +245,17 @@ impl Transport for Redis {
     fn status(&self) -> TransportStatus {
         let now_ms = self.0.environment.monotonic_ms();
         let up = self.0.is_up.load(Ordering::Acquire);
+        let since_ms = now_ms.saturating_sub(self.0.since_ms.load(Ordering::Relaxed));
+        let problem = if up {
+            None
+        } else {
+            Some(self.0.problem.lock().clone())
+        };
         TransportStatus {
             name: self.name(),
             up,
-            since_ms: now_ms.saturating_sub(self.0.since_ms.load(Ordering::Relaxed)),
-            problem: Some(self.0.problem.lock().clone()).filter(|_| !up),
+            since_ms,
+            problem,
             queue_bytes: self.0.queue.lock().bytes,
         }
     }
@@ -249,16 +266,16 @@ impl Transport for Redis {
                 && !self.0.is_publishing.load(Ordering::Acquire);
             is_idle || !self.0.is_up.load(Ordering::Acquire)
         };
-        let sent = async {
+        let flushed = async {
             while !is_done() {
                 tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
             }
         };
 
-        let _in_time = tokio::time::timeout(CLOSE_TIMEOUT, sent).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, flushed).await;
         self.0.stop.cancel();
         self.0.tasks.close();
-        let _in_time = tokio::time::timeout(CLOSE_TIMEOUT, self.0.tasks.wait()).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.0.tasks.wait()).await;
     }
 }
 
@@ -284,29 +301,29 @@ impl Inner {
         true
     }
 
-    /// Keeps a connection open.
+    /// Connects to Redis, and reconnects after each failure until the transport is stopped.
     async fn run(self: Arc<Self>, inbound: Arc<dyn Inbound>) {
         let mut failures = 0_u32;
         loop {
-            let served = self.stop.run_until_cancelled(self.serve(&inbound)).await;
-            let held_ms = self.go_down();
-            let Some(Err(problem)) = served else { return };
+            let result = self.stop.run_until_cancelled(self.serve(&inbound)).await;
+            let uptime_ms = self.go_down();
+            let Some(Err(problem)) = result else { return };
             self.metrics.failed.inc();
-            if held_ms.is_some() || *self.problem.lock() != problem {
+            if uptime_ms.is_some() || *self.problem.lock() != problem {
                 tracing::warn!(problem, "the Redis transport is down; retrying");
             } else {
                 tracing::debug!(problem, "the Redis transport is still down");
             }
 
             *self.problem.lock() = problem;
-            failures = if held_ms.is_some_and(|ms| ms >= STEADY_MS) {
+            failures = if uptime_ms.is_some_and(|ms| ms >= STEADY_MS) {
                 0
             } else {
                 failures.saturating_add(1)
             };
 
-            let [chance] = self.environment.random();
-            let wait_ms = RETRY.jittered_ms(failures, 50..=100, chance);
+            let [random_byte] = self.environment.random();
+            let wait_ms = RETRY.jittered_ms(failures, 50..=100, random_byte);
             let wait = tokio::time::sleep(Duration::from_millis(wait_ms));
             if self.stop.run_until_cancelled(wait).await.is_none() {
                 return;
@@ -316,13 +333,16 @@ impl Inner {
 
     /// Serves one connection to Redis until the connection fails.
     async fn serve(self: &Arc<Self>, inbound: &Arc<dyn Inbound>) -> Result<(), String> {
-        let unread = Arc::new(AtomicUsize::new(0));
-        let pushed = Pushed {
+        let unparsed_bytes = Arc::new(AtomicUsize::new(0));
+        let push_handler = Pushed {
             redis: self.clone(),
             inbound: inbound.clone(),
-            unread: unread.clone(),
+            unread: unparsed_bytes.clone(),
         };
-        let (mut connection, driver) = self.server.open(pushed, unread.clone()).await?;
+        let (mut connection, driver) = self
+            .server
+            .open(push_handler, unparsed_bytes.clone())
+            .await?;
         let mut driver = AbortOnDropHandle::new(runtime::spawn(driver));
         let channels = [self.own.as_str(), self.all.as_str()];
         connection
@@ -330,7 +350,7 @@ impl Inner {
             .await
             .map_err(|error| self.server.describe(&error))?;
 
-        // Optional: the Redis user may lack permission for `INFO`.
+        // A failure is ignored, because the Redis user may lack the permission for `INFO`.
         let info = redis::cmd("INFO")
             .arg("cluster")
             .query_async::<String>(&mut connection)
@@ -351,7 +371,7 @@ impl Inner {
                     }
                 }
             }
-            self.publish_all(&mut connection, &unread, inbound.as_ref())
+            self.publish_all(&mut connection, &unparsed_bytes, inbound.as_ref())
                 .await?;
         }
     }
@@ -387,7 +407,7 @@ impl Inner {
     async fn publish_all(
         &self,
         connection: &mut MultiplexedConnection,
-        unread: &AtomicUsize,
+        unparsed_bytes: &AtomicUsize,
         inbound: &dyn Inbound,
     ) -> Result<(), String> {
         while let Some(batch) = self.next_batch() {
@@ -398,12 +418,15 @@ impl Inner {
                 pipeline.cmd("PUBLISH").arg(channel).arg(envelope);
             }
 
-            let begun_us = self.environment.monotonic_us();
-            let answered = pipeline.query_async::<Vec<u64>>(connection).await;
-            unread.store(0, Ordering::Relaxed);
-            let receivers = answered.map_err(|error| self.server.describe(&error))?;
-            self.note_published(&receivers, self.environment.monotonic_us() - begun_us);
-            self.note_absent(&batch, &receivers, inbound);
+            let started_us = self.environment.monotonic_us();
+            let response = pipeline.query_async::<Vec<u64>>(connection).await;
+            unparsed_bytes.store(0, Ordering::Relaxed);
+            let subscriber_counts = response.map_err(|error| self.server.describe(&error))?;
+            self.note_published(
+                &subscriber_counts,
+                self.environment.monotonic_us() - started_us,
+            );
+            self.note_absent(&batch, &subscriber_counts, inbound);
         }
 
         self.is_publishing.store(false, Ordering::Release);
@@ -411,32 +434,36 @@ impl Inner {
     }
 
     #[allow(clippy::cast_precision_loss, reason = "far below 2^52 microseconds")]
-    fn note_published(&self, receivers: &[u64], taken_us: u64) {
-        self.metrics.publish_seconds.observe(taken_us as f64 / 1e6);
-        self.metrics.published.inc_by(receivers.len() as u64);
-        self.metrics.unheard.inc_by(
-            receivers
-                .iter()
-                .filter(|receivers| **receivers == 0)
-                .count() as u64,
-        );
+    fn note_published(&self, subscriber_counts: &[u64], elapsed_us: u64) {
+        self.metrics
+            .publish_seconds
+            .observe(elapsed_us as f64 / 1e6);
+        self.metrics
+            .published
+            .inc_by(subscriber_counts.len() as u64);
+        let without_subscribers = subscriber_counts
+            .iter()
+            .filter(|count| **count == 0)
+            .count();
+        self.metrics.unheard.inc_by(without_subscribers as u64);
     }
 
-    /// A channel without subscribers means that its process has exited or lost Redis. Shortly after
-    /// Redis or this connection starts, the process may simply not have subscribed yet.
-    fn note_absent(&self, batch: &[Queued], receivers: &[u64], inbound: &dyn Inbound) {
+    /// Reports the nodes whose channels had no subscriber, which means that the process has exited
+    /// or lost its connection to Redis. Nothing is reported shortly after connecting, because Redis
+    /// may have just restarted and the other process may not have subscribed again yet.
+    fn note_absent(&self, batch: &[Queued], subscriber_counts: &[u64], inbound: &dyn Inbound) {
         let now_ms = self.environment.monotonic_ms();
-        let is_steady = now_ms.saturating_sub(self.since_ms.load(Ordering::Relaxed)) >= STEADY_MS;
-        for (queued, listeners) in batch.iter().zip(receivers) {
+        let is_stable = now_ms.saturating_sub(self.since_ms.load(Ordering::Relaxed)) >= STEADY_MS;
+        for (queued, subscriber_count) in batch.iter().zip(subscriber_counts) {
             let Some(node) = &queued.to else { continue };
-            let is_gone = self.reach.lock().note(node, *listeners);
-            if is_gone && is_steady {
+            let is_gone = self.reach.lock().note(node, *subscriber_count);
+            if is_gone && is_stable {
                 inbound.absent(node);
             }
         }
     }
 
-    /// The next batch to publish; `None` if the queue is empty.
+    /// Removes and returns the next batch to publish, or `None` if the queue is empty.
     fn next_batch(&self) -> Option<Vec<Queued>> {
         let mut queue = self.queue.lock();
         let mut batch = Vec::new();
@@ -450,7 +477,8 @@ impl Inner {
         }
 
         queue.bytes -= bytes;
-        // Set under the lock, so that an empty queue is never seen with a stale flag.
+        // The flag is set under the lock, so that `close` never sees an empty queue together with a
+        // stale flag.
         self.is_publishing
             .store(!batch.is_empty(), Ordering::Release);
         self.metrics.waits(queue.bytes);
@@ -462,13 +490,13 @@ impl Inner {
             return;
         }
 
-        let taken = match <[Value; 2]>::try_from(push.data) {
+        let decrypted = match <[Value; 2]>::try_from(push.data) {
             Ok([Value::BulkString(channel), Value::BulkString(envelope)]) => {
                 self.open(&channel, envelope)
             }
             _ => Err(Refused::Malformed),
         };
-        match taken {
+        match decrypted {
             Ok(frame) => {
                 self.heard_at_ms
                     .store(self.environment.monotonic_ms(), Ordering::Relaxed);
@@ -477,41 +505,41 @@ impl Inner {
                     inbound.receive(frame);
                 }
             }
-            Err(refused) => self.refuse(refused),
+            Err(error) => self.refuse(error),
         }
     }
 
-    /// Opens an envelope. Returns `None` for this process's own frames.
+    /// Decrypts a message. Returns `None` if this process sent the message itself.
     fn open(&self, channel: &[u8], envelope: Vec<u8>) -> Result<Option<Bytes>, Refused> {
         let channels = [&self.own, &self.all];
         let channel = channels
             .into_iter()
-            .find(|known| known.as_bytes() == channel)
+            .find(|subscribed| subscribed.as_bytes() == channel)
             .ok_or(Refused::Malformed)?;
         let opened = self.opener.lock().open(channel, envelope)?;
         let is_own = opened.stream == self.sealer.lock().stream();
         Ok((!is_own).then(|| opened.frame.into()))
     }
 
-    fn refuse(&self, refused: Refused) {
-        self.metrics.refused(refused.reason());
-        if refused == Refused::Repeated {
+    fn refuse(&self, error: Refused) {
+        self.metrics.refused(error.reason());
+        if error == Refused::Repeated {
             // Expected after a reconnect: the new connection may overtake frames of the old one.
             return;
         }
 
         let now_ms = self.environment.monotonic_ms();
-        let mut unlogged_rejections = self.unlogged_rejections.lock();
-        unlogged_rejections.0 += 1;
-        if unlogged_rejections
-            .1
-            .is_none_or(|logged_ms| now_ms >= logged_ms + LOG_EVERY_MS)
-        {
-            let messages = std::mem::take(&mut unlogged_rejections.0);
-            unlogged_rejections.1 = Some(now_ms);
+        let mut unlogged = self.unlogged_rejections.lock();
+        unlogged.count += 1;
+        let is_log_due = unlogged
+            .last_logged_ms
+            .is_none_or(|logged_ms| now_ms >= logged_ms + LOG_EVERY_MS);
+        if is_log_due {
+            let messages = std::mem::take(&mut unlogged.count);
+            unlogged.last_logged_ms = Some(now_ms);
             tracing::warn!(
                 messages,
-                reason = refused.reason(),
+                reason = error.reason(),
                 "rejected messages from Redis. They were tampered with, or the nodes have different \
                  values of `MUSTER_CLUSTER_SECRET`"
             );

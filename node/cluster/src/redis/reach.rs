@@ -1,38 +1,40 @@
-//! Whether Redis reaches a process, judged by the subscriber count of its channel.
+//! Detects that another node's process has gone, from the subscriber count that Redis returns for
+//! each publication to that process's channel.
 //!
-//! A count of zero means that the process is gone only on a standalone server that has counted it
-//! before. In a Redis Cluster each server counts only its own subscribers.
+//! A count of zero proves this only on a standalone Redis server that has previously reported a
+//! subscriber for the channel. In a Redis Cluster, each server counts only its own subscribers.
 
 use std::collections::HashSet;
 
 use muster_protocol::base::node_key::NodeKey;
 
-/// Interprets the subscriber counts seen on one connection.
+/// Interprets the subscriber counts that one Redis connection reports.
 #[derive(Debug, Default)]
 pub struct Reach {
-    /// Whether the server is standalone, and so counts all subscribers.
+    /// Whether the server is standalone, and therefore counts all subscribers.
     counts_all: bool,
-    /// Processes seen subscribed here. For any other, a count of zero proves nothing.
+    /// The processes whose channels have had a subscriber. For any other process, a count of zero
+    /// proves nothing.
     reached: HashSet<NodeKey>,
 }
 
 impl Reach {
-    /// `info` is the reply to `INFO cluster`. Unless it says standalone, a Redis Cluster is
-    /// assumed.
+    /// Creates a tracker. `info` is the reply to `INFO cluster`. A Redis Cluster is assumed unless
+    /// the reply shows that the server is standalone.
     #[must_use]
     pub fn new(info: Option<&str>) -> Self {
-        let counts_all =
+        let is_standalone =
             info.is_some_and(|info| info.lines().any(|line| line.trim() == "cluster_enabled:0"));
         Self {
-            counts_all,
+            counts_all: is_standalone,
             reached: HashSet::new(),
         }
     }
 
-    /// Records a channel's subscriber count. Returns whether it shows that the process has ended or
-    /// lost Redis.
-    pub fn note(&mut self, node: &NodeKey, listeners: u64) -> bool {
-        if listeners == 0 {
+    /// Records the subscriber count of a process's channel. Returns whether the count shows that
+    /// the process has exited or has lost its connection to Redis.
+    pub fn note(&mut self, node: &NodeKey, subscriber_count: u64) -> bool {
+        if subscriber_count == 0 {
             return self.counts_all && self.reached.contains(node);
         }
         if !self.reached.contains(node) {

@@ -1,4 +1,5 @@
-//! The events on `agent:<id>` with which an agent creates, answers and reads tasks and turns.
+//! The events on `agent:<id>` that mirror REST requests. With them, an agent creates and reads
+//! tasks and conversation turns, and answers a task's questions.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::topic::event;
@@ -25,19 +26,20 @@ pub(super) fn named(name: &str) -> Option<AgentRequest> {
     })
 }
 
-/// Counts as a REST request, and like one runs to its end even if the socket closes.
-pub(super) async fn run(
-    Push {
+/// Runs a request. It counts against the REST rate limit and, like a REST request, runs to
+/// completion even if the socket closes.
+pub(super) async fn run(push: Push<'_>, request: AgentRequest) -> Result<Answer, Refusal> {
+    let Push {
         socket, payload, ..
-    }: Push<'_>,
-    request: AgentRequest,
-) -> Result<Answer, Refusal> {
+    } = push;
     let core = socket.core.clone();
     let principal = socket.principal.clone();
     core.cluster_usage
         .take_request(principal.credential, principal.tenant)?;
+
     let payload = payload.json()?.clone();
     let agent = current_agent(socket).await?;
+
     let running = span::spawn(async move {
         Box::pin(request.run(&core, &principal, &agent, payload.as_str())).await
     });

@@ -1,4 +1,5 @@
-//! The work queue events on `agent:<id>`: claiming tasks and ending claims.
+//! The events on `agent:<id>` with which a worker claims tasks from a queue, and then renews,
+//! releases, completes or fails them.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -41,13 +42,14 @@ pub(super) const EVENTS: [&str; 6] = [
     event::TASK_FAIL,
 ];
 
-/// A join's worker state, created by its first work queue event.
+/// The state of a client that acts as a worker. It is created by the client's first worker event.
 pub(super) struct Working {
     worker: WorkerHandle,
-    /// Shows all nodes that the agent has a pool.
+    /// A subscription that carries no events. Its existence tells all nodes that the agent has a
+    /// pool of workers.
     pool: Option<Subscription>,
-    /// Shows all nodes which versions it continues, and for which capabilities it is sticky. The
-    /// keys are the topics.
+    /// More subscriptions of that kind, by topic. They tell all nodes which handler versions this
+    /// worker can continue, and for which capabilities it is sticky (wants its earlier tasks back).
     markers: HashMap<String, Subscription>,
     sink: Arc<Sink>,
     message_bytes_max: usize,
@@ -65,38 +67,40 @@ impl Drop for Working {
 }
 
 impl Push<'_> {
-    /// Replies asynchronously, so that the calls of one socket can share a transaction.
-    async fn submit(self, task: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
+    /// Submits a task event without waiting for the commit, so that several calls from one socket
+    /// can be stored in one transaction. The reply is sent after the commit.
+    async fn submit(self, task_id: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
         let reply = self.reply_later(move |(job, _): &Answered| response(job));
         self.socket
             .core
             .queues
             .calls
-            .submit(task, event, reply)
+            .submit(task_id, event, reply)
             .await;
         Answer::Later
     }
 
-    /// `task.claim`
-    async fn claim(self, caller: Caller, task: TaskId) -> Answer {
+    /// Handles `task.claim`.
+    async fn claim(self, caller: Caller, task_id: TaskId) -> Answer {
         let reply = self.reply_later(Json::clone);
-        let loader = self.socket.core.tasks.clone();
-        let claimed = Reply::<Answered>::new(move |answer| match answer {
+        let tasks = self.socket.core.tasks.clone();
+        let on_claimed = Reply::<Answered>::new(move |result| match result {
+            // Building this assignment needs the store, so it happens in a separate tokio task.
             Ok((job, _))
-                if job.task().is_some_and(|task| {
-                    task.needs_loading() || stops(task, job.checkpoint.as_ref())
+                if job.task().is_some_and(|task_id| {
+                    task_id.needs_loading() || stops(task_id, job.checkpoint.as_ref())
                 }) =>
             {
-                span::spawn(async move { reply.send(loader.assignments.of_claim(&job).await) });
+                span::spawn(async move { reply.send(tasks.assignments.of_claim(&job).await) });
             }
-            answer => reply.send(answer.map(|(job, _)| Json::of(&job.assignment()))),
+            result => reply.send(result.map(|(job, _)| Json::of(&job.assignment()))),
         });
 
         self.socket
             .core
             .queues
             .calls
-            .submit(task, Event::Claim(caller.into(), None), claimed)
+            .submit(task_id, Event::Claim(caller.into(), None), on_claimed)
             .await;
         Answer::Later
     }
@@ -104,67 +108,74 @@ impl Push<'_> {
     async fn end_claim(
         self,
         caller: Caller,
-        task: TaskId,
+        task_id: TaskId,
         attempt: Option<u32>,
-        act: Act,
+        action: Act,
     ) -> Result<Answer, Refusal> {
         let event = self
             .socket
             .core
             .queues
             .calls
-            .after_chunks_stored(caller, task, attempt, act)
+            .after_chunks_stored(caller, task_id, attempt, action)
             .await?;
-        Ok(self.submit(task, event, |_| Json::empty_object()).await)
+        Ok(self.submit(task_id, event, |_| Json::empty_object()).await)
     }
 
-    /// `task.complete` or `task.fail`
+    /// Handles `task.complete` and `task.fail`.
     async fn end(
         self,
         caller: Caller,
-        task: TaskId,
-        name: &str,
+        task_id: TaskId,
+        event_name: &str,
         payload: &str,
     ) -> Result<Answer, Refusal> {
-        if name == event::TASK_COMPLETE {
-            let done: Completion = read(payload)?;
+        if event_name == event::TASK_COMPLETE {
+            let completion: Completion = read(payload)?;
             return self
-                .finish(caller, task, done.closing(), done.ending())
+                .finish(caller, task_id, completion.closing(), completion.ending())
                 .await;
         }
         let failure: Failure = read(payload)?;
-        self.finish(caller, task, failure.closing(), failure.ending())
+        self.finish(caller, task_id, failure.closing(), failure.ending())
             .await
     }
 
     async fn finish(
         self,
         caller: Caller,
-        task: TaskId,
+        task_id: TaskId,
         closing: Closing,
-        ending: Ending,
+        outcome: Ending,
     ) -> Result<Answer, Refusal> {
         let core = &self.socket.core;
-        let ending = ending.within(&self.socket.core.limits)?;
-        attach_output(&core.context, caller.agent, task, &ending.document).await?;
-        if core
+        let outcome = outcome.within(&self.socket.core.limits)?;
+        attach_output(&core.context, caller.agent, task_id, &outcome.document).await?;
+
+        // A claim that this node already knows about proves that the task is a queued task.
+        let is_known_claim = core
             .queues
             .calls
-            .renew_in_memory(caller, task, closing.attempt)
-            .is_none()
-        {
-            let parties = core.streams.parties(task).await?;
+            .renew_in_memory(caller, task_id, closing.attempt)
+            .is_some();
+        if !is_known_claim {
+            let parties = core.streams.parties(task_id).await?;
             let parties =
                 parties.filter(|parties| parties.is_queued || parties.provider == caller.agent);
             if !parties.ok_or(ErrorCode::NotFound)?.is_queued {
-                let by = Some(caller.agent);
-                return Box::pin(core.tasks.endings.finish(task, ending, by, by))
-                    .await
-                    .map(|_| Answer::Now(Json::empty_object()));
+                // The task was sent directly to this agent, so there is no claim to end.
+                let agent_id = Some(caller.agent);
+                return Box::pin(
+                    core.tasks
+                        .endings
+                        .finish(task_id, outcome, agent_id, agent_id),
+                )
+                .await
+                .map(|_| Answer::Now(Json::empty_object()));
             }
         }
 
-        self.end_claim(caller, task, closing.attempt, closing.act(ending)?)
+        self.end_claim(caller, task_id, closing.attempt, closing.act(outcome)?)
             .await
     }
 }
@@ -175,11 +186,20 @@ impl AgentChannel {
         self.working.as_ref()?.worker.caller().worker_id
     }
 
-    fn working(&mut self, Push { socket, outlet, .. }: Push<'_>) -> Result<&mut Working, Refusal> {
+    /// Returns the worker state. The first call registers the worker, and spawns a task that
+    /// forwards assignments and revocations to the client.
+    fn working(
+        &mut self,
+        Push {
+            socket,
+            outlet: subscriber,
+            ..
+        }: Push<'_>,
+    ) -> Result<&mut Working, Refusal> {
         let agent = socket.principal.acting_agent()?;
         Ok(self.working.get_or_insert_with(|| {
             let (worker, mut events) = socket.core.queues.workers.register(agent);
-            let outlet = outlet.clone();
+            let subscriber = subscriber.clone();
             let timeout = Duration::from_millis(socket.core.limits.reader_stall_timeout_ms);
             let tasks = socket.core.tasks.clone();
             let calls = socket.core.queues.calls.clone();
@@ -195,12 +215,13 @@ impl AgentChannel {
                                 }
                             }
                         }
-                        WorkerEvent::Revoked(task, attempt, reason) => {
-                            (event::TASK_REVOKED, revoked(task, attempt, reason))
+                        WorkerEvent::Revoked(task_id, attempt, reason) => {
+                            (event::TASK_REVOKED, revoked(task_id, attempt, reason))
                         }
                     };
-                    if let Err(stalled) = outlet.push_when_ready(event, &payload, timeout).await {
-                        return outlet.fail(stalled.reason());
+                    if let Err(stalled) = subscriber.push_when_ready(event, &payload, timeout).await
+                    {
+                        return subscriber.fail(stalled.reason());
                     }
                 }
             });
@@ -219,27 +240,26 @@ impl AgentChannel {
     pub(super) async fn work(
         &mut self,
         push: Push<'_>,
-        name: &str,
+        event_name: &str,
         payload: &str,
     ) -> Result<Answer, Refusal> {
         let core = &push.socket.core;
         let caller = self.working(push)?.worker.caller();
-        if name == event::WORK_READY {
+        if event_name == event::WORK_READY {
             return self.ready(push, &read(payload)?).await;
         }
 
-        let task = read::<ClaimRef>(payload)?.task_id;
-        match name {
-            event::TASK_CLAIM => Ok(push.claim(caller, task).await),
+        let task_id = read::<ClaimRef>(payload)?.task_id;
+        match event_name {
+            event::TASK_CLAIM => Ok(push.claim(caller, task_id).await),
             event::TASK_RENEW => {
-                let (attempt, act) = read::<Renewal>(payload)?.read(&core.limits)?;
-                if core
+                let (attempt, action) = read::<Renewal>(payload)?.read(&core.limits)?;
+                let is_known_claim = core
                     .queues
                     .calls
-                    .renew_in_memory(caller, task, attempt)
-                    .is_some()
-                    && act == Act::Renew(Report::default())
-                {
+                    .renew_in_memory(caller, task_id, attempt)
+                    .is_some();
+                if is_known_claim && action == Act::Renew(Report::default()) {
                     return Ok(Answer::Now(Json::of(&json!({ "lease_expires_at": null }))));
                 }
 
@@ -249,25 +269,27 @@ impl AgentChannel {
                 let event = core
                     .queues
                     .calls
-                    .after_chunks_stored(caller, task, attempt, act)
+                    .after_chunks_stored(caller, task_id, attempt, action)
                     .await?;
-                Ok(push.submit(task, event, response).await)
+                Ok(push.submit(task_id, event, response).await)
             }
             event::TASK_RELEASE => {
-                let (attempt, act) = read::<Release>(payload)?.read(&core.limits)?;
-                push.end_claim(caller, task, attempt, act).await
+                let (attempt, action) = read::<Release>(payload)?.read(&core.limits)?;
+                push.end_claim(caller, task_id, attempt, action).await
             }
             _ => {
-                let ended = push.end(caller, task, name, payload).await;
-                ended.inspect_err(|refusal| {
+                let result = push.end(caller, task_id, event_name, payload).await;
+                result.inspect_err(|refusal| {
                     core.queues
                         .calls
-                        .note_refusal(&push.socket.principal, task, refusal)
+                        .note_refusal(&push.socket.principal, task_id, refusal)
                 })
             }
         }
     }
 
+    /// Handles `work.ready`, with which a worker reports its capabilities, its free slots and the
+    /// tasks that it is still running.
     async fn ready(&mut self, push: Push<'_>, ready: &Ready) -> Result<Answer, Refusal> {
         let core = &push.socket.core;
         let (slots, filter) = ready.read(&core.limits)?;
@@ -275,8 +297,8 @@ impl AgentChannel {
         if reads_records {
             core.upgrades.require(Feature::StepRecords).await?;
         }
-        if let Some(ms) = ready.silence_ms {
-            push.socket.close_after_silence(ms.unsigned_abs());
+        if let Some(silence_ms) = ready.silence_ms {
+            push.socket.close_after_silence(silence_ms.unsigned_abs());
         }
 
         self.joined.join_pool();
@@ -298,23 +320,20 @@ impl AgentChannel {
         let agent = worker.caller().agent;
         let mut topics = Vec::new();
         for capability in source.capabilities() {
-            topics.extend(
-                filter
-                    .versions()
-                    .filter(|_| slots > 0)
-                    .map(|version| version_topic(agent, capability, version)),
-            );
-
-            topics.extend(
-                filter
-                    .sticky_ms
-                    .and(filter.name.as_ref())
-                    .map(|name| sticky_topic(agent, name, capability)),
-            );
+            if slots > 0 {
+                for version in filter.versions() {
+                    topics.push(version_topic(agent, capability, version));
+                }
+            }
+            if filter.sticky_ms.is_some()
+                && let Some(name) = &filter.name
+            {
+                topics.push(sticky_topic(agent, name, capability));
+            }
         }
 
-        // A marker that stays must have no gap, in which another worker could take this one's
-        // sticky tasks.
+        // Subscriptions that are still needed are not recreated. During the gap, another worker
+        // could take this worker's sticky tasks.
         markers.retain(|topic, _| topics.contains(topic));
         for topic in topics {
             if let Entry::Vacant(marker) = markers.entry(topic) {
@@ -323,27 +342,27 @@ impl AgentChannel {
             }
         }
 
-        let lost = match &ready.holding {
-            Some(holding) => worker.hold(holding).await,
+        let lost_task_ids = match &ready.holding {
+            Some(running_tasks) => worker.hold(running_tasks).await,
             None => Ok(Vec::new()),
         };
-        if let Ok(lost) = &lost {
-            let mut reply = json!({ "lost": lost });
+        if let Ok(lost_task_ids) = &lost_task_ids {
+            let mut reply = json!({ "lost": lost_task_ids });
             if reads_records {
                 reply["records"] = true.into();
             }
-            if filter.name.is_some() && !lost.is_empty() {
-                let reasons = worker.reasons_for(lost).await;
+            if filter.name.is_some() && !lost_task_ids.is_empty() {
+                let reasons = worker.reasons_for(lost_task_ids).await;
                 reply["reasons"] = json!(reasons);
             }
 
-            // Reply before filling slots, or a worker stopping a lost task could stop a new claim
-            // of the same task.
+            // The reply is sent before new tasks are assigned. Otherwise, the worker could get a
+            // new claim on a lost task, and then cancel that new claim when it reads the reply.
             push.outlet
                 .reply(push.reference, Status::Ok, &Json::of(&reply));
         }
 
         worker.set_slots(slots, source);
-        lost.map(|_| Answer::Later)
+        lost_task_ids.map(|_| Answer::Later)
     }
 }

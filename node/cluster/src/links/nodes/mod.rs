@@ -1,4 +1,5 @@
-//! Cluster membership, and routing of frames to the link of each node.
+//! This node's view of the cluster. It tracks which nodes are members, and routes each incoming
+//! frame to the link actor that handles all traffic with the frame's sender.
 
 mod port;
 
@@ -40,10 +41,10 @@ use crate::transport::{Inbound, Transport};
 
 /// Interval at which links check their timers.
 const TICK: Duration = Duration::from_millis(100);
-/// Time allowed for flushing goodbye frames at shutdown.
+/// How long shutdown waits for the goodbye frames to be delivered.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bound on a peer's unprocessed frames, in send windows. A peer that exceeds it violates flow
-/// control.
+/// The limit on a peer's unprocessed frames, as a multiple of the flow control window. A peer that
+/// exceeds the limit is violating flow control.
 const PENDING_WINDOWS_MAX: usize = 4;
 
 /// The nodes of the cluster, with the links to them.
@@ -58,6 +59,7 @@ pub struct Nodes {
     pub(crate) fallback: Option<Arc<dyn Transport>>,
     pub(crate) slots: Slots,
     pub(crate) hints: Hints,
+    /// The address that this node advertises to other nodes.
     pub(crate) address: Option<SmolStr>,
     pub(crate) fabric: OnceLock<Fabric>,
     pub(crate) stop: CancellationToken,
@@ -74,13 +76,13 @@ pub struct Nodes {
     this: Weak<Self>,
 }
 
-/// Runs when the cluster is started.
+/// A callback that runs when the cluster is started.
 pub(crate) type Begin = Box<dyn FnOnce(Arc<Nodes>) + Send>;
 
 /// Dependencies of [`Nodes`].
 pub struct Parts {
     pub me: NodeKey,
-    /// `[cluster]`.
+    /// The `[cluster]` section of the configuration.
     pub config: ClusterConfig,
     pub limits: Limits,
     pub environment: Environment,
@@ -92,7 +94,7 @@ pub struct Parts {
 impl Nodes {
     pub(crate) async fn new(
         parts: Parts,
-        begin: Begin,
+        on_start: Begin,
     ) -> Result<Arc<Self>, muster_platform::error::RunError> {
         let Parts {
             me,
@@ -132,7 +134,7 @@ impl Nodes {
             peers: Mutex::default(),
             epochs: AtomicU64::new(1),
             has_left: AtomicBool::new(false),
-            begin: Mutex::new(Some(begin)),
+            begin: Mutex::new(Some(on_start)),
             me,
             config,
             limits,
@@ -143,18 +145,16 @@ impl Nodes {
             members,
         });
 
-        let (hub, hub_ends) = Actor::spawn(
-            None,
-            LinkSupervisor {
-                nodes: nodes.clone(),
-            },
-            (),
-        )
-        .await?;
-        let _only_once = nodes.hub.set(hub);
+        let supervisor = LinkSupervisor {
+            nodes: nodes.clone(),
+        };
+        let (supervisor, supervisor_handle) = Actor::spawn(None, supervisor, ()).await?;
+        // The cell is still empty, so this cannot fail.
+        let _ = nodes.hub.set(supervisor);
+
         let failed = nodes.failed.clone();
         runtime::spawn(async move {
-            let _ended = hub_ends.await;
+            let _ = supervisor_handle.await;
             failed.cancel();
         });
         Ok(nodes)
@@ -164,12 +164,13 @@ impl Nodes {
         self.environment.monotonic_ms()
     }
 
-    /// Never 0, which means none.
+    /// Returns the monotonic time in microseconds. The result is never 0, because 0 in a frame
+    /// header means "no timestamp".
     pub(crate) fn now_us(&self) -> u64 {
         self.environment.monotonic_us() + 1
     }
 
-    /// An epoch higher than any before.
+    /// Returns a new session epoch, which is higher than all earlier epochs of this process.
     pub(crate) fn next_epoch(&self) -> u64 {
         self.epochs.fetch_add(1, Ordering::Relaxed)
     }
@@ -199,16 +200,18 @@ impl Nodes {
 
     pub(crate) fn heard(
         &self,
-        heard: &LivenessReport,
+        report: &LivenessReport,
         now_ms: u64,
     ) -> Result<Vec<Change>, Refusal> {
-        self.change(|membership| membership.heard(heard, now_ms))
+        self.change(|membership| membership.heard(report, now_ms))
     }
 
     pub(crate) fn tick(&self, name: &str, now_ms: u64) -> Option<Change> {
         self.change(|membership| membership.tick(name, now_ms))
     }
 
+    /// Records that a TCP connection to the node was refused, which suggests that its process has
+    /// exited.
     pub(crate) fn refused_at(&self, name: &str) {
         self.change(|membership| membership.refused(name));
     }
@@ -221,12 +224,13 @@ impl Nodes {
         self.change(|membership| membership.set_unanswered(addresses));
     }
 
-    /// Updates the membership and publishes the result, in the order of the updates.
+    /// Applies a change to the membership, and publishes the new member list. Publishing under the
+    /// lock keeps the lists in order.
     fn change<T>(&self, change: impl FnOnce(&mut Membership) -> T) -> T {
         let mut membership = self.membership.lock();
-        let changed = change(&mut membership);
+        let result = change(&mut membership);
         if !membership.take_changed() {
-            return changed;
+            return result;
         }
 
         let members = membership.members();
@@ -238,7 +242,7 @@ impl Nodes {
             }
             is_new
         });
-        changed
+        result
     }
 
     /// Counts and logs a frame that the membership rejected.
@@ -247,7 +251,7 @@ impl Nodes {
         tracing::debug!(peer = %key, %refusal, "ignored a frame");
     }
 
-    /// Returns the link to a node, starting it if needed.
+    /// Returns the state of a remote node, and starts its link actor if needed.
     fn peer(self: &Arc<Self>, name: &SmolStr) -> Arc<Peer> {
         let mut peers = self.peers.lock();
         if let Some(peer) = peers.get(name) {
@@ -260,12 +264,14 @@ impl Nodes {
     }
 
     pub(crate) fn begin_link(self: &Arc<Self>, peer: &Arc<Peer>) {
-        let Some(hub) = self.hub.get() else { return };
+        let Some(supervisor) = self.hub.get() else {
+            return;
+        };
         let link = Link {
             peer: peer.clone(),
             nodes: self.clone(),
         };
-        match ActorRuntime::spawn_linked_instant(None, link, (), hub.get_cell()) {
+        match ActorRuntime::spawn_linked_instant(None, link, (), supervisor.get_cell()) {
             Ok((actor, _)) => *peer.actor.lock() = Some(actor),
             Err(error) => {
                 tracing::error!(peer = %peer.name, %error, "cannot start a link to another node")
@@ -274,26 +280,26 @@ impl Nodes {
     }
 
     fn send_encoded(&self, to: &NodeKey, message: Bytes) -> bool {
-        let is_taken = self
+        let was_queued = self
             .find_peer(&to.name)
             .is_some_and(|peer| peer.send(self, to, message));
-        if is_taken {
+        if was_queued {
             self.metrics.sent.inc();
         }
-        is_taken
+        was_queued
     }
 
     pub(crate) fn all_peers(&self) -> Vec<Arc<Peer>> {
         self.peers.lock().values().cloned().collect()
     }
 
-    /// The current incarnation of a node, if it is considered up.
+    /// Returns the key of the node's current process, if the node is considered up.
     pub(crate) fn up(&self, name: &str) -> Option<NodeKey> {
         let membership = self.membership.lock();
         membership
             .known()
-            .find(|known| known.is_up() && known.key.name == name)
-            .map(|known| known.key.clone())
+            .find(|record| record.is_up() && record.key.name == name)
+            .map(|record| record.key.clone())
     }
 
     pub(crate) fn known(&self) -> Vec<PeerRecord> {
@@ -322,11 +328,13 @@ impl Nodes {
         }
 
         if header.to.as_ref().is_some_and(|to| *to != self.me) {
-            // Addressed to an earlier incarnation of this node.
+            // The frame is addressed to an earlier process of this node.
             return self.metrics.refused("address");
         }
 
-        if let Some(connection) = connection.filter(|connection| connection.peer != header.from) {
+        if let Some(connection) = connection
+            && connection.peer != header.from
+        {
             tracing::warn!(peer = %connection.peer, "another node sent a message with the wrong sender name; closing the connection");
             connection.cut.cancel();
             return self.metrics.refused("sender");
@@ -344,14 +352,14 @@ impl Nodes {
 
         let pending_max =
             PENDING_WINDOWS_MAX * (self.bounds.window_bytes_max + self.bounds.message_bytes_max);
-        let is_too_much = peer.pending_bytes() + bytes.len() > pending_max;
+        let exceeds_limit = peer.pending_bytes() + bytes.len() > pending_max;
         match connection {
-            Some(connection) if is_too_much => {
+            Some(connection) if exceeds_limit => {
                 tracing::warn!(peer = %connection.peer, "another node sent more unacknowledged data than is allowed; disconnecting");
                 connection.cut.cancel();
                 self.metrics.refused("flood");
             }
-            None if is_too_much => self.metrics.refused("pending"),
+            None if exceeds_limit => self.metrics.refused("pending"),
             Some(connection) => peer.take(Via::Direct(connection.id), frame, bytes.len()),
             None => peer.take(Via::Fallback, frame, bytes.len()),
         }
@@ -366,12 +374,10 @@ impl Nodes {
             let now_ms = self.now_ms();
             self.change(|membership| membership.update_reachability(now_ms));
             let recent_ms = now_ms.saturating_sub(self.config.heartbeat_ms);
-            for peer in self
-                .all_peers()
-                .iter()
-                .filter(|peer| !peer.can_skip_tick(now_ms, recent_ms))
-            {
-                peer.tell(LinkMessage::Tick);
+            for peer in &self.all_peers() {
+                if !peer.can_skip_tick(now_ms, recent_ms) {
+                    peer.tell(LinkMessage::Tick);
+                }
             }
 
             if self.now_ms() >= announce_at_ms {
@@ -383,8 +389,8 @@ impl Nodes {
         }
     }
 
-    /// With Redis-only discovery, an unreachable Redis counts as an unanswered peer: unknown nodes
-    /// may exist.
+    /// If nodes find each other only through Redis, an unreachable Redis counts as one peer that
+    /// has not responded, because other nodes may exist that this node cannot see.
     fn note_silence(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self
@@ -417,25 +423,26 @@ impl Nodes {
         }
     }
 
-    /// Called by a link: removes its peer if the node is no longer known and nothing is pending.
-    /// Returns whether the link should stop.
+    /// Removes a peer if its node is no longer known and nothing is pending. The peer's link actor
+    /// calls this, and stops if the result is `true`.
     pub(crate) fn forget(&self, peer: &Peer) -> bool {
         let mut peers = self.peers.lock();
-        let stays = peer.pending_bytes() > 0
+        let is_in_use = peer.pending_bytes() > 0
             || peer.state.lock().direct.is_some()
             || self.slots.current(&peer.name).is_some()
             || self
                 .membership
                 .lock()
                 .known()
-                .any(|known| known.key.name == peer.name);
-        if !stays {
+                .any(|record| record.key.name == peer.name);
+        if !is_in_use {
             peers.remove(&peer.name);
         }
-        !stays
+        !is_in_use
     }
 
-    /// How many actors of this process other nodes can reach: the relay, and no other.
+    /// Returns how many actors of this process other nodes can reach. Only the actor that receives
+    /// frames should be reachable.
     #[must_use]
     pub fn remotable_actors() -> usize {
         ractor::registry::get_all_pids()
@@ -444,7 +451,7 @@ impl Nodes {
             .count()
     }
 
-    /// Resolves when the cluster transport has failed for good.
+    /// Resolves when the cluster transport has failed permanently.
     pub async fn failed(&self) {
         self.failed.cancelled().await;
     }
@@ -460,13 +467,10 @@ impl Nodes {
 
     /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
-        // A peer ignores messages in or after the goodbye frame, and the last messages complete
-        // this node's handovers.
-        let _in_time = tokio::time::timeout(
-            Duration::from_millis(self.config.suspect_after_ms),
-            self.flush(),
-        )
-        .await;
+        // A peer ignores messages in or after the goodbye frame. The last messages hand this node's
+        // work over to other nodes, so they are flushed first.
+        let flush_timeout = Duration::from_millis(self.config.suspect_after_ms);
+        let _ = tokio::time::timeout(flush_timeout, self.flush()).await;
 
         self.has_left.store(true, Ordering::Relaxed);
         self.stop.cancel();
@@ -476,19 +480,19 @@ impl Nodes {
 
         self.announce();
         // Peers disconnect when they receive the goodbye.
-        let heard = async {
+        let all_disconnected = async {
             while !self.slots.is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let _in_time = tokio::time::timeout(GOODBYE_TIMEOUT, heard).await;
+        let _ = tokio::time::timeout(GOODBYE_TIMEOUT, all_disconnected).await;
         self.slots.cut_all();
         if let Some(fallback) = &self.fallback {
             fallback.close().await;
         }
 
         self.tasks.close();
-        let _in_time = tokio::time::timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
+        let _ = tokio::time::timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
     }
 }
 

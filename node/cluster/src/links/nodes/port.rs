@@ -1,4 +1,5 @@
-//! Implements the port through which the actors talk to other nodes.
+//! Implements the [`Cluster`] trait, through which the `actors` crate sends messages to other
+//! nodes.
 
 use std::sync::Arc;
 
@@ -48,9 +49,9 @@ impl Cluster for Nodes {
 
     fn start(&self, receiver: Arc<dyn Receiver>) {
         if self.receiver.set(receiver).is_ok()
-            && let (Some(begin), Some(this)) = (self.begin.lock().take(), self.this.upgrade())
+            && let (Some(on_start), Some(this)) = (self.begin.lock().take(), self.this.upgrade())
         {
-            begin(this);
+            on_start(this);
         }
     }
 
