@@ -1,6 +1,6 @@
-//! Who may connect where, and who may join what. Every Phoenix join is authorised here, except for
-//! team membership, which `actors/src/teams.rs` checks. Channels at `/v1` have their own rules, in
-//! `protocol/src/realtime/grant.rs`.
+//! Decides who may connect to each Phoenix socket, and who may join (subscribe to) each topic.
+//! Every join is authorised here, except that `actors/src/teams.rs` checks team membership. The
+//! realtime channels at `/v1` have their own rules, in `protocol/src/realtime/grant.rs`.
 
 use crate::agents::account::{CredentialKind, Principal, Scope};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -8,13 +8,13 @@ use crate::base::ids::{AgentId, UserId};
 use crate::tasks::record::TaskParties;
 use crate::wire::topic::{AnalyticsScope, Mount, Topic};
 
-/// Whether a principal may open this socket. An agent's key and its session are treated alike.
+/// Checks that the caller may open this socket. An agent's key and its session are treated alike.
 ///
 /// # Errors
-/// `forbidden`, and where to connect instead.
+/// Fails with `forbidden`. The message says where to connect instead.
 pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
     let is_user = principal.kind == CredentialKind::UserToken;
-    let (fits, message) = match mount {
+    let (is_allowed, message) = match mount {
         Mount::Agent => (
             !is_user,
             "/socket/agent requires an agent key or session. With a user token, connect to /socket/hirer or /socket",
@@ -31,22 +31,22 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
         ),
     };
 
-    let refuse = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);
-    if !fits {
-        return Err(refuse(message));
+    let forbidden = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);
+    if !is_allowed {
+        return Err(forbidden(message));
     }
 
     principal
         .require(Scope::Connect)
-        .map_err(|_| refuse("opening a socket requires a credential with the scope `connect`"))
+        .map_err(|_| forbidden("opening a socket requires a credential with the scope `connect`"))
 }
 
-/// Whether a principal may join a topic. `task` is the task a stream or a channel belongs to, if
-/// there is one.
+/// Checks that the caller may join a topic. For the topics of a task, `task` describes that task if
+/// it exists.
 ///
 /// # Errors
-/// `unauthorized`, and nothing else: somebody else's topic and one that does not exist give the
-/// same answer.
+/// Fails with `unauthorized`. The error is the same for somebody else's topic and for a topic that
+/// does not exist, so it reveals nothing.
 pub fn may_join(
     principal: &Principal,
     topic: Topic,
@@ -60,13 +60,14 @@ pub fn may_join(
         Topic::TaskStream(_) => task.is_some_and(|task| may_read_stream(principal, task)),
         Topic::Task(_) => task.is_some_and(|task| is_party(principal, task)),
         Topic::Discovery => true,
-        // `may_join_between` then checks the record for its two agents.
+        // The caller of this function must also check the record's two agents with
+        // `may_join_between`.
         Topic::Negotiation(id) => id.is_some() && principal.agent.is_some(),
-        // Also checked by `may_join_between`.
+        // This also needs the check in `may_join_between`.
         Topic::Payment(id) => id.is_some() && principal.agent.is_some(),
         // Membership is then checked against the team's record.
         Topic::Team(id) => id.is_some() && principal.agent.is_some(),
-        // Authorised by `may_see_figures` instead.
+        // These topics are authorised by `may_see_analytics` instead.
         Topic::Analytics(_) => false,
     };
 
@@ -77,12 +78,14 @@ pub fn may_join(
     }
 }
 
-/// Whether a principal may see analytics: an agent's are for itself and its owner, a user's for the
-/// user and their agents, global ones for anybody. `owner` owns the agent in question or, for a
-/// user's analytics, the calling agent.
+/// Checks that the caller may see analytics. An agent's analytics are visible to the agent and its
+/// owner, a user's analytics to the user and their agents, and global analytics to anybody.
+///
+/// For an agent's analytics, `owner` is that agent's owner. For a user's analytics, `owner` is the
+/// calling agent's owner.
 ///
 /// # Errors
-/// `unauthorized`, for what does not exist too.
+/// Fails with `unauthorized`, also if the agent or user does not exist.
 pub fn may_see_figures(
     principal: &Principal,
     scope: AnalyticsScope,
@@ -94,7 +97,8 @@ pub fn may_see_figures(
             agent.is_some() && (agent == principal.agent || is_owner(owner))
         }
         AnalyticsScope::User(user) => {
-            is_owner(user) || user.is_some() && principal.agent.is_some() && owner == user
+            let is_users_agent = user.is_some() && principal.agent.is_some() && owner == user;
+            is_owner(user) || is_users_agent
         }
         AnalyticsScope::Global => true,
     };
@@ -110,7 +114,7 @@ pub fn may_see_figures(
 /// `None` if the record does not exist.
 ///
 /// # Errors
-/// `unauthorized`, also for a nonexistent record.
+/// Fails with `unauthorized`, also if the record does not exist.
 pub fn may_join_between(
     principal: &Principal,
     agents: Option<[AgentId; 2]>,
@@ -121,21 +125,21 @@ pub fn may_join_between(
     }
 }
 
-/// Whether a principal may read a task's stream: as provider or client agent, or as the user who
-/// owns the client.
+/// Returns whether the caller may read a task's stream. The task's provider, its client and the
+/// client's owner may do so.
 #[must_use]
 pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
     ReaderIdentity::from(principal).may_read_stream(task)
 }
 
-/// The part of a principal that a stream keeps for each reader, to authorise the reader again when
-/// the task is reassigned.
+/// The identity that a stream stores for each reader, so that it can check the reader's access
+/// again when the task is reassigned.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderIdentity {
     agent: Option<AgentId>,
     user: Option<UserId>,
-    /// Whether the reader has access regardless of the task's parties: as the task's end user, or
-    /// as a reader of an ancestor.
+    /// Whether the reader has access whoever the task's client and provider are. This applies to
+    /// the task's end user, and to readers of one of its ancestor tasks.
     is_granted: bool,
 }
 
@@ -170,18 +174,19 @@ impl ReaderIdentity {
     }
 }
 
-/// Whether a principal acts as one of a task's two agents. An owner must explicitly act as that
-/// agent.
+/// Returns whether the caller acts as the task's client or provider. An agent's owner counts only
+/// when explicitly acting as that agent.
 #[must_use]
 pub fn is_party(principal: &Principal, task: &TaskParties) -> bool {
     ReaderIdentity::from(principal).is_party(task)
 }
 
-/// Checks that a principal may emit chunks for a task, complete it or fail it. Only its provider
-/// may.
+/// Checks that the caller may write chunks to a task's stream, complete the task or fail it. Only
+/// the task's provider may do so.
 ///
 /// # Errors
-/// `unauthorized`, also for unknown tasks.
+/// Fails with `unauthorized` for any other caller or an unknown task, and with `forbidden` if the
+/// credential lacks the `write` scope.
 pub fn may_emit(principal: &Principal, task: Option<&TaskParties>) -> Result<(), Refusal> {
     principal.require(Scope::Write)?;
     match (principal.agent, task) {

@@ -5,28 +5,28 @@
 //! every rule can be covered by table or property tests and replayed from a seed.
 //!
 //! # Layout
-//! From the lowest layer up:
-//! * [`base`]: ids, time, amounts, JSON, error codes, idempotency
-//! * [`limits`]: configurable bounds and the rate limiter
+//! The modules are listed from the lowest layer up:
+//! * [`base`]: ids, time, amounts, JSON, error codes and idempotency
+//! * [`limits`]: configurable limits and the rate limiter
 //! * [`signing`]: Ed25519 keys and signed statements
-//! * [`agents`]: agents, users, credentials, discovery, presence
-//! * [`wire`]: WebSocket, Phoenix and SSE codecs; topics and the event catalog
-//! * [`step_records`]: what a task's handler has done so far
-//! * [`streams`]: a task's output log, where a chunk gets its seq
+//! * [`agents`]: agents, users, credentials, discovery and presence
+//! * [`wire`]: the WebSocket, Phoenix and SSE codecs, and the catalog of topics and events
+//! * [`step_records`]: the saved results of a handler's steps, which let the handler resume
+//! * [`streams`]: a task's output, as a log of numbered chunks
 //! * [`files`]: stored files, and references to them
-//! * [`money`]: ledger, negotiations, payment channels
+//! * [`money`]: the ledger, negotiations and payment channels
 //! * [`tasks`]: the task record and its lifecycle
-//! * [`conversations`], [`rules`], [`usage`], [`schedules`]: the subjects that build on tasks
-//! * [`queues`]: assigns tasks to workers
-//! * [`doors`]: the AI SDK, AG-UI, A2A, OpenAI and MCP, mapped to and from turns and parts
-//! * [`messages`]: messages between agents, their retries, handoffs
+//! * [`conversations`], [`rules`], [`usage`], [`schedules`]: features that build on tasks
+//! * [`queues`]: the assignment of tasks to workers
+//! * [`doors`]: translation to and from the AI SDK, AG-UI, A2A, OpenAI and MCP protocols
+//! * [`messages`]: messages between agents, their retries, and handing a task to another agent
 //! * [`teams`]: teams and their votes
 //! * [`reports`]: analytics and alerts
 //! * [`webhooks`]: webhook events and delivery rules
-//! * [`join_rules`]: authorisation of connections and joins
-//! * [`realtime`]: the channels at `/v1`
+//! * [`join_rules`]: who may connect to each socket and subscribe to each topic
+//! * [`realtime`]: the publish/subscribe channels at `/v1`
 //! * [`admin`]: the console's lists and their filters
-//! * [`hosted`]: stateful agents and the hosts that run their code
+//! * [`hosted`]: stateful agents, and the host processes that run their code
 //! * [`cluster`]: the protocol between nodes
 
 pub mod admin;

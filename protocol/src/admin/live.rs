@@ -1,7 +1,9 @@
-//! Rows of the lists that each node keeps a part of, and how the parts are paged and merged.
+//! The admin lists that are collected from the memory of all nodes, such as the list of
+//! connections. This module defines their rows, and merges the nodes' rows into one page.
 //!
-//! Every row has a 16-byte key that means the same on all nodes. Each node sends its highest keys
-//! below the cursor, so the highest of their union are the page.
+//! Every row has a 16-byte key that is the same on all nodes, and pages are in descending order of
+//! keys. Each node sends its rows with the highest keys below the cursor. The page consists of the
+//! highest keys among all those rows.
 
 use std::cmp::Reverse;
 
@@ -15,14 +17,14 @@ use crate::base::time::Timestamp;
 
 pub type Key = [u8; 16];
 
-/// The key of a row that has no id.
+/// Derives a key for a row that has no id.
 #[must_use]
 pub fn key_of(identity: &str) -> Key {
     let hash = Sha256::digest(identity);
-    std::array::from_fn(|at| hash[at])
+    std::array::from_fn(|index| hash[index])
 }
 
-/// The `count` highest keys below the cursor, highest first.
+/// Returns the `count` rows with the highest keys below the cursor, highest first.
 #[must_use]
 pub fn highest<T>(mut rows: Vec<(Key, T)>, below: Option<Key>, count: usize) -> Vec<(Key, T)> {
     rows.retain(|(key, _)| below.is_none_or(|below| *key < below));
@@ -37,35 +39,38 @@ pub fn highest<T>(mut rows: Vec<(Key, T)>, below: Option<Key>, count: usize) -> 
 /// One node's part of a page.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Part {
-    /// Matching rows, on all pages.
+    /// The number of matching rows on all pages.
     pub total: u64,
     pub rows: Vec<(Key, LiveRow)>,
 }
 
 impl Part {
-    /// Rows with equal keys become one. Beyond this page, `total` still counts them once per node.
+    /// Merges the pages of several nodes, combining rows that have the same key. Duplicates on
+    /// other pages cannot be detected, so `total` counts those once for each node.
     #[must_use]
-    pub fn merge(parts: Vec<Self>) -> Self {
-        let mut total: u64 = parts.iter().map(|part| part.total).sum();
+    pub fn merge(pages: Vec<Self>) -> Self {
+        let mut total: u64 = pages.iter().map(|page| page.total).sum();
         let mut rows = highest(
-            parts.into_iter().flat_map(|part| part.rows).collect(),
+            pages.into_iter().flat_map(|page| page.rows).collect(),
             None,
             usize::MAX,
         );
-        rows.dedup_by(|(key, row), (kept_key, kept)| {
-            if key != kept_key {
+        rows.dedup_by(|(key, row), (merged_key, merged)| {
+            if key != merged_key {
                 return false;
             }
 
-            match (row, kept) {
-                (LiveRow::Channel(row), LiveRow::Channel(kept)) => {
-                    kept.subscribers += row.subscribers
+            match (row, merged) {
+                (LiveRow::Channel(row), LiveRow::Channel(merged)) => {
+                    merged.subscribers += row.subscribers
                 }
-                (LiveRow::Pool(row), LiveRow::Pool(kept)) => {
-                    kept.workers += row.workers;
-                    kept.free_slots += row.free_slots;
-                    kept.versions.extend(&row.versions);
-                    row.names.iter().for_each(|name| kept.add_name(name));
+                (LiveRow::Pool(row), LiveRow::Pool(merged)) => {
+                    merged.workers += row.workers;
+                    merged.free_slots += row.free_slots;
+                    merged.versions.extend(&row.versions);
+                    for name in &row.names {
+                        merged.add_name(name);
+                    }
                 }
                 _ => {}
             }
@@ -92,10 +97,11 @@ pub struct PoolRow {
     pub capability: String,
     pub workers: usize,
     pub free_slots: usize,
-    /// A version for each worker that has or continues it.
+    /// The handler versions that the workers run or can resume. A version is listed once for each
+    /// such worker.
     #[serde(default)]
     pub versions: Vec<u32>,
-    /// The first names of its workers, sorted.
+    /// The workers' names, sorted and truncated to `NAMES_MAX`.
     #[serde(default)]
     pub names: Vec<String>,
 }

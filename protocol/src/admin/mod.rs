@@ -1,5 +1,5 @@
-//! The lists of the console and the admin endpoints: which there are, how they are filtered, and
-//! their rows.
+//! Defines the lists that the web console and the admin endpoints offer, with their filters and row
+//! types.
 
 pub mod live;
 pub mod payment;
@@ -19,6 +19,7 @@ use crate::tasks::selection::Selection;
 
 const TEXT_BYTES_MAX: usize = 512;
 
+/// Identifies a list, and says where its rows come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum List {
     Stored(StoredList),
@@ -64,12 +65,14 @@ pub struct Listing {
     pub list: List,
     pub name: &'static str,
     pub title: &'static str,
-    /// What `q` is compared with.
+    /// Describes the fields that the search text `q` is compared with.
     pub searches: &'static str,
     pub statuses: &'static [&'static str],
+    /// Whether the list can be filtered by agent.
     pub by_agent: bool,
+    /// Whether the list can be filtered by capability.
     pub by_capability: bool,
-    /// Whether a [`Selection`] applies.
+    /// Whether the list accepts the task filters of a [`Selection`], such as tags.
     pub by_selection: bool,
 }
 
@@ -309,7 +312,7 @@ pub const LISTINGS: [&Listing; 21] = [
     &NODES,
 ];
 
-/// Filters as a user typed them. Blank filters do not apply.
+/// The filters as the user entered them, before validation. Blank filters are ignored.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Typed<'a> {
     pub q: Option<&'a str>,
@@ -318,9 +321,11 @@ pub struct Typed<'a> {
     pub capability: Option<&'a str>,
 }
 
+/// The validated filters of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
-    /// Restricts the list to what belongs to this user. None for the operator.
+    /// Restricts the list to what belongs to this user. It is `None` for the operator, who sees
+    /// everything.
     pub user: Option<UserId>,
     pub text: Option<String>,
     /// One of the listing's `statuses`.
@@ -329,19 +334,20 @@ pub struct Filter {
     pub capability: Option<String>,
     /// Only the children of this task.
     pub parent: Option<TaskId>,
-    /// Only tasks with a price or an `up_to`.
+    /// Only tasks that have a price or a spending cap (`up_to`).
     #[serde(skip)]
     pub only_priced: bool,
     /// Omits child tasks. The only filter that can be combined with this one is `user`.
     #[serde(skip)]
     pub only_top_level: bool,
-    /// Only for lists from the store, so other nodes need none.
+    /// Further task filters. They apply only to lists from the store, so they are not sent to other
+    /// nodes.
     #[serde(skip)]
     pub selection: Selection,
 }
 
 impl Filter {
-    /// Everything that a user, or the operator, may see.
+    /// Returns a filter that matches everything that the user, or the operator, may see.
     #[must_use]
     pub fn all(user: Option<UserId>) -> Self {
         Self {
@@ -350,17 +356,15 @@ impl Filter {
         }
     }
 
+    /// Validates the filters that a user has entered.
+    ///
     /// # Errors
-    /// A filter does not apply to this list, or its value does not fit.
-    pub fn read(
-        listing: &Listing,
-        user: Option<UserId>,
-        typed: Typed<'_>,
-    ) -> Result<Self, Refusal> {
+    /// Fails if a filter does not apply to this list, or if its value is invalid.
+    pub fn read(listing: &Listing, user: Option<UserId>, raw: Typed<'_>) -> Result<Self, Refusal> {
         let invalid = |field: &'static str, message: String| {
             Refusal::field(ErrorCode::InvalidPayload, field, message)
         };
-        let given = |field, text: Option<&str>, applies: bool| match text.map(str::trim) {
+        let validate = |field, text: Option<&str>, applies: bool| match text.map(str::trim) {
             None | Some("") => Ok(None),
             Some(_) if !applies => Err(invalid(field, "this list has no such filter".into())),
             Some(text) if text.len() > TEXT_BYTES_MAX || text.contains('\0') => Err(invalid(
@@ -370,7 +374,7 @@ impl Filter {
             Some(text) => Ok(Some(text.to_owned())),
         };
 
-        let status = given("status", typed.status, !listing.statuses.is_empty())?;
+        let status = validate("status", raw.status, !listing.statuses.is_empty())?;
         let status = status.map(|status| status.to_lowercase().replace([' ', '-'], "_"));
         if status
             .as_deref()
@@ -382,20 +386,21 @@ impl Filter {
             ));
         }
 
-        let agent = given("agent_id", typed.agent_id, listing.by_agent)?.map(|id| id.parse());
+        let agent = validate("agent_id", raw.agent_id, listing.by_agent)?.map(|id| id.parse());
         Ok(Self {
             user,
-            text: given("q", typed.q, true)?,
+            text: validate("q", raw.q, true)?,
             status,
             agent: agent
                 .transpose()
                 .map_err(|_| invalid("agent_id", "must be an agent's id, a UUID".into()))?,
-            capability: given("capability", typed.capability, listing.by_capability)?,
+            capability: validate("capability", raw.capability, listing.by_capability)?,
             ..Self::default()
         })
     }
 
-    /// The search text as an id, if it is one.
+    /// Returns the id that the search text denotes, if the text is a UUID or the public id of an
+    /// app key.
     #[must_use]
     pub fn id(&self) -> Option<[u8; 16]> {
         let text = self.text.as_deref()?;

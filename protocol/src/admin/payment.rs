@@ -1,4 +1,4 @@
-//! Where the money of a task is.
+//! Summarises how much of a task's price has been paid, is in escrow or has been refunded.
 
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -27,7 +27,8 @@ pub struct TaskPayment {
 }
 
 impl TaskPayment {
-    /// `None` for a task that costs nothing. `amount` is its price or its `up_to`.
+    /// Returns `None` for a task that costs nothing. `amount` is the task's price or its spending
+    /// cap (`up_to`).
     #[must_use]
     pub fn of(
         amount: Option<Amount>,
@@ -38,17 +39,18 @@ impl TaskPayment {
         let charged = record
             .and_then(|record| record.charges)
             .map(|charges| charges.charged);
-        let paid = charged.unwrap_or(if escrow == Escrow::Released {
-            amount
-        } else {
-            Amount::ZERO
-        });
+        let paid = match charged {
+            Some(charged) => charged,
+            None if escrow == Escrow::Released => amount,
+            None => Amount::ZERO,
+        };
 
         let (held, refunded) = match escrow {
             Escrow::None => (Amount::ZERO, Amount::ZERO),
             Escrow::Held => (amount.saturating_sub(paid), Amount::ZERO),
             Escrow::Released | Escrow::Refunded => (Amount::ZERO, amount.saturating_sub(paid)),
         };
+
         Some(Self {
             price: charged.is_none().then_some(amount),
             up_to: charged.is_some().then_some(amount),

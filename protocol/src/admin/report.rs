@@ -1,4 +1,5 @@
-//! What happened to one task, as the console and `muster task show` explain it.
+//! The report on what happened to one task, which the console and `muster task show` display. A
+//! task's timeline is divided into periods, such as waiting in the queue or running on a worker.
 
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -90,7 +91,7 @@ pub struct TaskReport {
     pub error_reason: Option<String>,
 }
 
-/// A duration in the one or two units that people would say.
+/// Formats a duration for people, in at most two units.
 #[must_use]
 pub fn duration(ms: i64) -> String {
     let seconds = ms / 1_000;

@@ -1,4 +1,4 @@
-//! A schedule as the admin list shows it.
+//! A row in the admin list of schedules.
 
 use serde::Serialize;
 use serde_json::json;
@@ -74,7 +74,8 @@ fn in_words(timing: &Timing) -> String {
     }
 }
 
-/// Words for an expression that names one time on every day or weekday. Others are clearer as they were typed.
+/// Describes a cron expression that runs at one time on every day or weekday. Returns `None` for
+/// other expressions, which are clearer in cron syntax.
 fn time_of_day(expression: &str) -> Option<String> {
     let expression = expression.to_lowercase();
     let fields: Vec<&str> = expression.split_whitespace().collect();

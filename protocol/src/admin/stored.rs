@@ -1,5 +1,5 @@
-//! Rows of the lists that are read from the store. They hold no secrets, and no whole inputs or
-//! payloads, which can be large.
+//! The rows of the admin lists that are read from the store. They contain no secrets. They also
+//! omit full inputs and payloads, which can be large.
 
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -48,7 +48,7 @@ pub enum StoredRow {
 }
 
 impl StoredRow {
-    /// The agents whose names are to be filled in.
+    /// Returns the row's references to agents, so that the caller can fill in their names.
     pub fn agents(&mut self) -> Vec<&mut AgentRef> {
         match self {
             Self::Task(task) => task.provider.iter_mut().chain([&mut task.client]).collect(),

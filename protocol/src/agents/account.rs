@@ -1,4 +1,4 @@
-//! Users and credentials, and how a presented secret is checked.
+//! Users, credentials and their secrets, and the authenticated caller of a request.
 //!
 //! Only the hash of a credential's secret is stored. `Secret` has no `Display`, so it cannot reach
 //! a log, a metric or an error by accident.
@@ -22,7 +22,7 @@ use crate::limits::{Limits, Tenant};
 pub struct User {
     /// Id.
     pub id: UserId,
-    /// Name. The caller must be the operator gave it.
+    /// The name that the operator gave the user.
     pub name: String,
     /// When it was created.
     pub created_at: Timestamp,
@@ -66,6 +66,7 @@ pub enum Scope {
     Write,
 }
 
+/// A set of scopes, as a bit mask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Scopes(u8);
 
@@ -82,7 +83,7 @@ impl Scopes {
         self.0 & Self::bit(scope) != 0
     }
 
-    /// The scopes as the store's column holds them.
+    /// Returns the bit mask that is stored in the database.
     #[must_use]
     pub const fn bits(self) -> u8 {
         self.0
@@ -94,7 +95,7 @@ impl Scopes {
         Self(bits & Self::ALL.0)
     }
 
-    /// The scopes by name.
+    /// Returns the scopes as a list.
     #[must_use]
     pub fn list(self) -> Vec<Scope> {
         [Scope::Connect, Scope::Read, Scope::Write]
@@ -112,16 +113,17 @@ impl Scopes {
     }
 }
 
-/// A stored credential: everything but the secret.
+/// A stored credential, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     pub id: CredentialId,
     pub kind: CredentialKind,
     pub owner: Owner,
-    /// The key that created this session. The session ends with it.
+    /// If this credential is a session, the key that created it. The session ends when that key
+    /// does.
     pub parent: Option<CredentialId>,
-    /// The key or token that issued this credential, if known. Revoking an agent's key also revokes what that key
-    /// issued.
+    /// The key or token that issued this credential, if known. Revoking an agent's key also revokes
+    /// the credentials that the key issued.
     pub made_by: Option<CredentialId>,
     pub label: Option<String>,
     pub scopes: Scopes,
@@ -131,8 +133,8 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// The issuer to record for credentials created with this credential: a session's key, otherwise the credential
-    /// itself.
+    /// Returns the issuer to record for credentials that are created with this one. For a session,
+    /// that is the session's key. Otherwise, it is this credential itself.
     #[must_use]
     pub fn maker(&self) -> CredentialId {
         self.parent.unwrap_or(self.id)
@@ -152,7 +154,8 @@ pub enum Owner {
     User(UserId),
 }
 
-/// SHA-256 of a secret, the only form that is stored. Secrets have 256 random bits, so a slow hash would add nothing.
+/// The SHA-256 hash of a secret, which is all that the store contains. Secrets have 256 random
+/// bits, so a slow hash would add no security.
 #[derive(Clone, Copy)]
 pub struct SecretHash([u8; 32]);
 
@@ -162,7 +165,7 @@ impl SecretHash {
         Self(Sha256::digest(secret.as_bytes()).into())
     }
 
-    /// The hash as the store's column holds it.
+    /// Returns the bytes that are stored in the database.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -193,32 +196,32 @@ impl fmt::Debug for SecretHash {
 pub struct Secret(String);
 
 impl Secret {
-    /// A new secret of that kind from 32 random bytes.
+    /// Generates a secret for a credential of this kind from 32 random bytes.
     #[must_use]
     pub fn generate(kind: CredentialKind, entropy: [u8; 32]) -> Self {
         Self(format!("{}{}", kind.prefix(), base62(entropy)))
     }
 
-    /// A new operator token from 32 random bytes.
+    /// Generates an operator token from 32 random bytes.
     #[must_use]
     pub fn generate_operator(entropy: [u8; 32]) -> Self {
         Self(format!("op_{}", base62(entropy)))
     }
 
-    /// A new ticket for an event stream from 32 random bytes.
+    /// Generates a ticket, which allows reading one event stream, from 32 random bytes.
     #[must_use]
     pub fn generate_ticket(entropy: [u8; 32]) -> Self {
         Self(format!("st_{}", base62(entropy)))
     }
 
-    /// The secret of a new callback URL from 32 random bytes.
+    /// Generates the secret of a callback URL from 32 random bytes.
     #[must_use]
     pub fn generate_callback(entropy: [u8; 32]) -> Self {
         Self(format!("cb_{}", base62(entropy)))
     }
 
-    /// Parses a secret from a client; `None` if empty or too long. Strips a `Bearer` prefix, and the whitespace and
-    /// quotes that files and copying add.
+    /// Parses a secret that a client sent. Returns `None` if it is empty or too long. This strips a
+    /// `Bearer` prefix, and the whitespace and quotes that are often added by files and by copying.
     #[must_use]
     pub fn presented(text: &str) -> Option<Self> {
         let text = without_wrapping(text);
@@ -234,11 +237,12 @@ impl Secret {
     /// Whether the secret has the format of a secret that Muster generates.
     #[must_use]
     pub fn has_muster_format(&self) -> bool {
-        let made = ["ap_", "as_", "op_", "st_"]
+        let digits = ["ap_", "as_", "op_", "st_"]
             .iter()
             .find_map(|prefix| self.0.strip_prefix(prefix));
-        made.is_some_and(|made| {
-            made.len() == BASE62_DIGITS && made.bytes().all(|digit| digit.is_ascii_alphanumeric())
+        digits.is_some_and(|digits| {
+            digits.len() == BASE62_DIGITS
+                && digits.bytes().all(|digit| digit.is_ascii_alphanumeric())
         })
     }
 
@@ -253,7 +257,7 @@ impl Secret {
         SecretHash::of(&self.0)
     }
 
-    /// The text, to be shown once to its owner and nowhere else.
+    /// Returns the secret's text. It must be shown only to its owner, and only once.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
@@ -268,7 +272,7 @@ impl fmt::Debug for Secret {
 
 /// Longer secrets are rejected.
 const SECRET_BYTES_MAX: usize = 256;
-/// Length from which a user-chosen secret needs no brute-force protection.
+/// A user-chosen secret of at least this length needs no protection against brute force.
 const UNGUESSABLE_CHARS_MIN: usize = 20;
 
 /// Strips surrounding whitespace, byte order marks and a pair of quotes.
@@ -282,10 +286,11 @@ pub fn without_wrapping(text: &str) -> &str {
         .find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
     quoted.map_or(text, |inner| inner.trim_matches(is_blank))
 }
-/// Digits of 32 bytes in base 62.
+
+/// The number of base-62 digits that 32 bytes need.
 const BASE62_DIGITS: usize = 43;
 
-/// 32 random bytes as letters and digits.
+/// Encodes 32 bytes in base 62, which uses only letters and digits.
 pub(crate) fn base62(mut number: [u8; 32]) -> String {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let mut digits = [b'0'; BASE62_DIGITS];
@@ -302,7 +307,7 @@ pub(crate) fn base62(mut number: [u8; 32]) -> String {
     digits.iter().map(|digit| char::from(*digit)).collect()
 }
 
-/// Stands for the operator's token, which is no credential in the store.
+/// The placeholder id of the operator's token, which is not stored as a credential.
 pub const OPERATOR_CREDENTIAL: CredentialId = CredentialId::from_bytes([0; 16]);
 
 /// The authenticated caller of a connection or request.
@@ -310,23 +315,25 @@ pub const OPERATOR_CREDENTIAL: CredentialId = CredentialId::from_bytes([0; 16]);
 pub struct Principal {
     pub credential: CredentialId,
     pub kind: CredentialKind,
-    /// The agent that the principal acts as: its own, or the agent that its user chose.
+    /// The agent that the caller acts as. This is the credential's own agent, or the agent that a
+    /// user selected.
     pub agent: Option<AgentId>,
     /// The user, when the credential is a user's.
     pub user: Option<UserId>,
     pub scopes: Scopes,
     /// When the credential expires.
     pub expires_at: Option<Timestamp>,
-    /// Number of credential and agent revocations seen at authentication. Later ones are not reflected.
+    /// The node's count of revoked credentials and agents at the time of authentication. If the
+    /// count has risen since, this principal may have been revoked.
     pub as_of: u64,
-    /// Where the caller connects from; none for callers within the node.
+    /// The caller's IP address, or `None` for a caller inside the node.
     pub address: Option<std::net::IpAddr>,
-    /// The tenant at the time of authentication.
+    /// The tenant whose quota the caller uses, as determined at authentication.
     pub tenant: Tenant,
 }
 
 impl Principal {
-    /// The agent that the principal acts as, or `forbidden` if there is none.
+    /// Returns the agent that the caller acts as, or fails with `forbidden` if there is none.
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
             let message = "specify the agent to act as. For REST, send the agent's id in the X-Agent-ID \
@@ -335,10 +342,15 @@ impl Principal {
         })
     }
 
-    /// The user, unless acting as one of their agents, in which case only that agent's rights apply.
+    /// Returns the user, unless the user is acting as one of their agents. In that case, only the
+    /// agent's rights apply.
     #[must_use]
     pub fn acting_user(&self) -> Option<UserId> {
-        self.user.filter(|_| self.agent.is_none())
+        if self.agent.is_some() {
+            None
+        } else {
+            self.user
+        }
     }
 
     /// Fails with `forbidden` if the scope is missing.
@@ -357,12 +369,12 @@ impl Principal {
 /// Validates a display name.
 ///
 /// # Errors
-/// Empty, too long, or with control characters.
+/// Fails if the name is blank or too long, or contains control characters.
 pub fn check_name(name: &str, limits: &Limits) -> Result<(), Refusal> {
-    let fits = !name.trim().is_empty()
+    let is_valid = !name.trim().is_empty()
         && name.chars().count() <= limits.name_chars_max
         && !name.chars().any(char::is_control);
-    if fits {
+    if is_valid {
         return Ok(());
     }
 

@@ -1,7 +1,8 @@
-//! Agents: the profile they declare and the record the server keeps.
+//! The profile with which an agent registers, its validation, and the agent's stored record.
 //!
-//! An agent cannot deal with itself (`check_other`). A task, handoff, negotiation or payment
-//! channel with itself would count as work done and money earned, and so buy reputation.
+//! An agent cannot do business with itself (see [`check_other`]). A task, handoff, negotiation or
+//! payment channel with itself would count as work done and money earned, and would let the agent
+//! inflate its reputation.
 
 use crate::limit;
 use serde::{Deserialize, Serialize};
@@ -51,6 +52,7 @@ text_forms! {
         Banned = "banned",
     }
 }
+
 impl AgentStatus {
     /// Whether the agent may connect and act.
     #[must_use]
@@ -70,12 +72,12 @@ pub struct Agent {
     pub id: AgentId,
     pub owner: Option<UserId>,
     pub name: String,
-    /// `did:<method>:<id>`, unique.
+    /// The agent's unique decentralized identifier, in the format `did:<method>:<id>`.
     pub did: String,
     pub capabilities: Vec<String>,
     pub pricing_model: PricingModel,
     pub base_price: Amount,
-    /// Verifies the agent's signatures.
+    /// The key that verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
     /// The protocol versions that the agent supports.
     pub protocol_versions: Vec<String>,
@@ -83,10 +85,11 @@ pub struct Agent {
     pub metadata: Json,
     pub status: AgentStatus,
     pub visible_to: Audience,
-    /// Who may give it work.
+    /// Who may submit work to the agent.
     pub takes_work_from: Audience,
     pub handlers: Handlers,
-    /// The base price that it has set, while the price of a handler raises `base_price` above that.
+    /// The base price that the agent itself has set. This is present only while a more expensive
+    /// handler raises `base_price` above it.
     pub own_base_price: Option<Amount>,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
@@ -100,33 +103,36 @@ pub struct Agent {
 const REPUTATION_MAX: f64 = 5.0;
 
 impl Agent {
-    /// Reputation from 0 to 5: the share of its ended tasks that it completed, by the rule of succession, so that a
-    /// newcomer stands in the middle and one task decides little. Cancelled tasks do not count.
+    /// Returns the reputation from 0 to 5, which is proportional to the fraction of the agent's
+    /// tasks that it completed. One success and one failure are added to the counts, so a new agent
+    /// starts in the middle and a single task has little effect. Cancelled tasks do not count.
     #[must_use]
     pub fn reputation(&self) -> f64 {
         reputation(self.tasks_completed, self.tasks_failed)
     }
 
-    /// The price of the capabilities that have none of their own.
+    /// Returns the price of capabilities that have no price of their own.
     #[must_use]
     pub fn default_price(&self) -> Amount {
         self.own_base_price.unwrap_or(self.base_price)
     }
 
-    /// Others see the highest of all its prices as its base price, so that a search by price finds nothing that costs more.
+    /// Updates the agent's default price and handlers. The public `base_price` becomes the highest
+    /// of all its prices, so that a search with a maximum price never finds an agent that could
+    /// cost more.
     #[must_use]
     pub fn with_prices(self, default_price: Option<Amount>, handlers: Handlers) -> Self {
-        let own = default_price.unwrap_or_else(|| self.default_price());
-        let base_price = own.max(handlers.highest_price());
+        let own_price = default_price.unwrap_or_else(|| self.default_price());
+        let base_price = own_price.max(handlers.highest_price());
         Self {
             base_price,
-            own_base_price: (own != base_price).then_some(own),
+            own_base_price: (own_price != base_price).then_some(own_price),
             handlers,
             ..self
         }
     }
 
-    /// Whether it is the agent `id`, or has that agent's `owner`.
+    /// Returns whether this is the agent `id`, or has the same `owner` as that agent.
     #[must_use]
     pub fn shares_owner_with(&self, id: AgentId, owner: Option<UserId>) -> bool {
         self.id == id || self.owner.is_some() && self.owner == owner
@@ -146,7 +152,7 @@ impl Agent {
         is_there(self.id, self.owner, &self.visible_to, self.status, viewer)
     }
 
-    /// Sort key for two copies of an agent's record: update time, then task count.
+    /// Returns a sort key that tells which of two copies of an agent's record is newer.
     #[must_use]
     pub fn recency(&self) -> (Timestamp, u64) {
         (self.updated_at, self.tasks_completed + self.tasks_failed)
@@ -160,8 +166,8 @@ impl Agent {
     reason = "counts of tasks stay far below 2^53"
 )]
 pub fn reputation(completed: u64, failed: u64) -> f64 {
-    let share = (completed as f64 + 1.0) / (completed as f64 + failed as f64 + 2.0);
-    (share * REPUTATION_MAX * 100.0).round() / 100.0
+    let success_rate = (completed as f64 + 1.0) / (completed as f64 + failed as f64 + 2.0);
+    (success_rate * REPUTATION_MAX * 100.0).round() / 100.0
 }
 
 /// The profile to register an agent with.
@@ -200,12 +206,12 @@ impl Registration {
         now: Timestamp,
         limits: &Limits,
     ) -> Result<Agent, Refusal> {
-        let audience = |said: &Option<Json>, field| match said {
+        let parse_audience = |json: &Option<Json>, field| match json {
             None => Ok(Audience::default()),
-            Some(said) => Audience::read(said, field, limits),
+            Some(json) => Audience::read(json, field, limits),
         };
-        let visible_to = audience(&self.visible_to, "visible_to")?;
-        let takes_work_from = audience(&self.takes_work_from, "takes_work_from")?;
+        let visible_to = parse_audience(&self.visible_to, "visible_to")?;
+        let takes_work_from = parse_audience(&self.takes_work_from, "takes_work_from")?;
         check_name(&self.name, limits)?;
         check_did(&self.did, limits)?;
         check_capabilities(&self.capabilities, limits)?;
@@ -248,12 +254,13 @@ impl Registration {
     }
 }
 
-/// Checks `did:<method>:<id>` (W3C DID Core §3.1, percent-encoding allowed).
+/// Checks that a decentralized identifier has the format `did:<method>:<id>` (W3C DID Core §3.1).
+/// Percent-encoding is allowed.
 ///
 /// # Errors
-/// It is not of that form, or too long.
+/// Fails if the identifier has another format or is too long.
 pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
-    let refuse = || {
+    let invalid_format = || {
         Refusal::field(
             ErrorCode::InvalidPayload,
             "did",
@@ -263,14 +270,14 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
 
     let mut parts = did.splitn(3, ':');
     let (Some("did"), Some(method), Some(id)) = (parts.next(), parts.next(), parts.next()) else {
-        return Err(refuse());
+        return Err(invalid_format());
     };
 
-    let method_fits = !method.is_empty()
+    let is_valid_method = !method.is_empty()
         && method
             .bytes()
             .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-    let id_fits = !id.is_empty()
+    let is_valid_id = !id.is_empty()
         && !id.ends_with(':')
         && id
             .bytes()
@@ -284,26 +291,19 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
         ));
     }
 
-    if method_fits && id_fits {
+    if is_valid_method && is_valid_id {
         Ok(())
     } else {
-        Err(refuse())
+        Err(invalid_format())
     }
 }
 
 /// Checks a list of capabilities.
 ///
 /// # Errors
-/// Too many, or one that is empty, too long, or has control characters.
+/// Fails if there are too many or duplicates, or if a name is blank, is too long or contains
+/// control characters.
 pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<(), Refusal> {
-    let refuse = |message| {
-        Err(Refusal::field(
-            ErrorCode::InvalidPayload,
-            "capabilities",
-            message,
-        ))
-    };
-
     if capabilities.len() > limits.capabilities_max {
         return Err(limit!(limits, capabilities_max).passed_by(
             ErrorCode::InvalidPayload,
@@ -312,12 +312,12 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
         ));
     }
 
-    let fits = |capability: &String| {
+    let is_valid_name = |capability: &String| {
         !capability.trim().is_empty()
             && capability.chars().count() <= limits.capability_chars_max
             && !capability.chars().any(char::is_control)
     };
-    if !capabilities.iter().all(fits) {
+    if !capabilities.iter().all(is_valid_name) {
         return Err(limit!(limits, capability_chars_max).missed_by(
             ErrorCode::InvalidPayload,
             "capabilities",
@@ -327,7 +327,11 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
 
     let distinct: std::collections::BTreeSet<_> = capabilities.iter().collect();
     if distinct.len() != capabilities.len() {
-        return refuse("must not contain duplicates".to_owned());
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "capabilities",
+            "must not contain duplicates",
+        ));
     }
     Ok(())
 }
@@ -335,7 +339,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
 /// Checks, ignoring case, that an agent has all required capabilities.
 ///
 /// # Errors
-/// `capability_mismatch` with what is missing.
+/// Fails with `capability_mismatch`, which lists the missing capabilities.
 pub fn require_capabilities<'a>(
     capabilities: &[String],
     required: impl IntoIterator<Item = &'a str>,
@@ -360,7 +364,7 @@ pub fn require_capabilities<'a>(
 type Fields = std::collections::BTreeMap<String, Json>;
 
 fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
-    let refuse = |message: String| Refusal::field(ErrorCode::InvalidPayload, "metadata", message);
+    let invalid = |message: String| Refusal::field(ErrorCode::InvalidPayload, "metadata", message);
     if metadata.as_bytes().len() > limits.agent_metadata_bytes_max {
         return Err(limit!(limits, agent_metadata_bytes_max).passed_by(
             ErrorCode::InvalidPayload,
@@ -370,7 +374,7 @@ fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
     }
 
     if has_poisoned_key(metadata) {
-        return Err(refuse(
+        return Err(invalid(
             "has a key that is not allowed. Remove any key named `__proto__`, `constructor` or `prototype`"
                 .into(),
         ));
@@ -378,10 +382,11 @@ fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
 
     metadata
         .parse()
-        .map_err(|_| refuse("must be an object".into()))
+        .map_err(|_| invalid("must be an object".into()))
 }
 
-/// Names that metadata may not carry, so that nobody mistakes a claim for a fact.
+/// Keys that agents may not set in their metadata, so that nobody mistakes a self-declared value
+/// for one that the server maintains.
 pub const PROTECTED_KEYS: [&str; 8] = [
     "id",
     "agent_id",
@@ -393,10 +398,12 @@ pub const PROTECTED_KEYS: [&str; 8] = [
     "tasks_failed",
 ];
 
-/// Merges new metadata into old: keys are replaced, `null` removes one.
+/// Merges new metadata into old. A new value replaces the old value of its key, and `null` removes
+/// the key.
 ///
 /// # Errors
-/// Not an object, a protected or poisoned key, or too large once merged.
+/// Fails if the new metadata is not an object, has a reserved or unsafe key such as `__proto__`, or
+/// makes the result too large.
 pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, Refusal> {
     let new = read_metadata(new, limits)?;
     if let Some(key) = new
@@ -426,10 +433,10 @@ pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, R
     Ok(merged)
 }
 
-/// Metadata with a value under a key that agents cannot set themselves.
+/// Returns the metadata with a value set under one of the [`PROTECTED_KEYS`].
 ///
 /// # Errors
-/// A poisoned key in the value, or too large once set.
+/// Fails if the value has an unsafe key such as `__proto__`, or makes the metadata too large.
 pub(crate) fn set_protected(
     metadata: &Json,
     key: &str,
@@ -446,9 +453,14 @@ pub(crate) fn set_protected(
 /// Checks that the counterparty in `field` is another agent.
 ///
 /// # Errors
-/// `invalid_payload` if an agent tries to hire, pay, hand a task to or negotiate with itself.
-pub fn check_other(agent: AgentId, other: AgentId, field: &'static str) -> Result<(), Refusal> {
-    if agent != other {
+/// Fails with `invalid_payload` if an agent tries to hire, pay, hand a task to or negotiate with
+/// itself.
+pub fn check_other(
+    agent_id: AgentId,
+    other_id: AgentId,
+    field: &'static str,
+) -> Result<(), Refusal> {
+    if agent_id != other_id {
         return Ok(());
     }
     Err(Refusal::field(

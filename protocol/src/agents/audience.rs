@@ -1,8 +1,9 @@
-//! Who can find an agent and who may give it work: everybody, agents of the same owner, or a list.
+//! Access lists, which say who can find an agent and who may submit work to it. Such an *audience*
+//! is everybody, the agents of the same owner, or a list of agents.
 //!
-//! REST lookups, discovery queries, presence and everything one agent starts with another apply
-//! this one rule, so a hidden agent looks nonexistent everywhere. In presence the audience travels
-//! with each entry (`Facts::reserved`), which lets every node filter for its own watchers.
+//! The same rule applies to REST lookups, discovery queries, presence, and every request from one
+//! agent to another. A hidden agent therefore appears not to exist anywhere. Each presence entry
+//! carries its agent's audience, so every node can filter the entries for its own subscribers.
 
 use crate::limit;
 use serde::{Deserialize, Serialize, Serializer};
@@ -19,7 +20,7 @@ pub enum Audience {
     #[default]
     Everybody,
     Owner,
-    /// These agents as well.
+    /// The listed agents, in addition to those of the same owner.
     Listed(Vec<AgentId>),
 }
 
@@ -47,8 +48,8 @@ pub enum DefaultAudience {
 }
 
 impl From<DefaultAudience> for Audience {
-    fn from(newcomers: DefaultAudience) -> Self {
-        match newcomers {
+    fn from(default: DefaultAudience) -> Self {
+        match default {
             DefaultAudience::Everybody => Self::Everybody,
             DefaultAudience::Owner => Self::Owner,
         }
@@ -65,54 +66,57 @@ pub struct Viewer {
 }
 
 impl Audience {
-    /// Whether `viewer` is in this audience of `agent`. Two agents without an owner do not count as
-    /// sharing one.
+    /// Returns whether `viewer` is in this audience of `agent`. Two agents without an owner do not
+    /// count as having the same owner.
     #[must_use]
     pub fn admits(&self, agent: AgentId, owner: Option<UserId>, viewer: &Viewer) -> bool {
-        let is_own = viewer.agent == Some(agent) || owner.is_some() && viewer.owner == owner;
-        is_own
-            || match self {
-                Self::Everybody => true,
-                Self::Owner => false,
-                Self::Listed(agents) => viewer.agent.is_some_and(|viewer| agents.contains(&viewer)),
-            }
+        let is_self = viewer.agent == Some(agent);
+        let has_same_owner = owner.is_some() && viewer.owner == owner;
+        if is_self || has_same_owner {
+            return true;
+        }
+
+        match self {
+            Self::Everybody => true,
+            Self::Owner => false,
+            Self::Listed(agents) => viewer.agent.is_some_and(|viewer| agents.contains(&viewer)),
+        }
     }
 
     /// Parses `"everybody"`, `"owner"` or a list of agent ids. Errors name `field`.
     ///
     /// # Errors
-    /// Any other value, or too many ids.
-    pub fn read(said: &Json, field: &'static str, limits: &Limits) -> Result<Self, Refusal> {
-        let refuse =
+    /// Fails if the value is anything else, or lists too many ids.
+    pub fn read(json: &Json, field: &'static str, limits: &Limits) -> Result<Self, Refusal> {
+        let invalid =
             |message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
-        if let Ok(word) = said.parse::<String>() {
+        if let Ok(word) = json.parse::<String>() {
             return match word.trim().to_ascii_lowercase().as_str() {
                 EVERYBODY => Ok(Self::Everybody),
                 OWNER => Ok(Self::Owner),
-                _ => refuse(format!(
+                _ => invalid(format!(
                     "must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids"
                 )),
             };
         }
 
-        match said.parse::<Vec<AgentId>>() {
-            Ok(agents) if agents.len() > limits.audience_agents_max => Err(limit!(
-                limits,
-                audience_agents_max
-            )
-            .passed_by(ErrorCode::InvalidPayload, field, "agents")),
+        match json.parse::<Vec<AgentId>>() {
+            Ok(agents) if agents.len() > limits.audience_agents_max => {
+                let limit = limit!(limits, audience_agents_max);
+                Err(limit.passed_by(ErrorCode::InvalidPayload, field, "agents"))
+            }
             Ok(mut agents) => {
                 agents.sort_unstable();
                 agents.dedup();
                 Ok(Self::Listed(agents))
             }
-            Err(_) => refuse(format!(
+            Err(_) => invalid(format!(
                 "must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids"
             )),
         }
     }
 
-    /// The audience as the store's column holds it: a word, or the ids in a JSON list.
+    /// Returns the text that is stored in the database, which is a keyword or a JSON list of ids.
     #[must_use]
     pub fn text(&self) -> String {
         match self {
@@ -133,8 +137,8 @@ impl Audience {
     }
 }
 
-/// Whether the viewer can see an agent. An unpublished one is visible only to itself, its owner and
-/// their agents.
+/// Returns whether the viewer can see an agent. A draft agent is visible only to itself, its owner
+/// and the owner's other agents.
 #[must_use]
 pub fn is_there(
     agent: AgentId,
@@ -147,7 +151,7 @@ pub fn is_there(
         && (status != AgentStatus::Draft || Audience::Owner.admits(agent, owner, viewer))
 }
 
-/// The visibility restriction of a presence entry, by which views filter it.
+/// Who may see a presence entry. It is checked for each subscriber.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestrictedVisibility {
     pub agent: AgentId,

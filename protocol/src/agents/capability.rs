@@ -1,8 +1,8 @@
-//! Capabilities are compared case-insensitively: a search for `code` finds `Code`. They are shown
-//! as written; the store keeps the normalized form beside each name for lookups, in the column
-//! `folded`.
+//! Compares the names of capabilities, ignoring case, so that a search for `code` finds `Code`.
+//! Names are displayed as they were written. For lookups, the store also saves each normalized name
+//! in the column `folded`.
 
-/// The form used for comparison: trimmed and in lower case.
+/// Returns the name trimmed and in lower case, which is how names are compared.
 #[must_use]
 pub fn normalized(capability: &str) -> String {
     capability.trim().to_lowercase()
@@ -14,31 +14,33 @@ pub fn is_same(one: &str, other: &str) -> bool {
     let one = one.trim();
     let other = other.trim();
     if one.is_ascii() && other.is_ascii() {
-        // ASCII fast path: a presence view runs this for every agent.
+        // Avoid allocating for ASCII names, because a filtered presence subscription calls this for
+        // every agent.
         return one.eq_ignore_ascii_case(other);
     }
     normalized(one) == normalized(other)
 }
 
-/// Whether `capabilities` contains `wanted`, ignoring case.
+/// Returns whether `capabilities` contains `required`, ignoring case.
 #[must_use]
-pub fn has(capabilities: &[String], wanted: &str) -> bool {
+pub fn has(capabilities: &[String], required: &str) -> bool {
     capabilities
         .iter()
-        .any(|capability| is_same(capability, wanted))
+        .any(|capability| is_same(capability, required))
 }
 
-/// Like [`has`] for a comma-separated list from a URL. A capability's name may itself contain a
-/// comma.
+/// Works like [`has`] for a comma-separated list from a URL. A capability's name may itself contain
+/// a comma, so the entire text is also tried as one name.
 #[must_use]
-pub fn has_all(capabilities: &[String], wanted: &str) -> bool {
+pub fn has_all(capabilities: &[String], required: &str) -> bool {
     let parts = || {
-        wanted
+        required
             .split(',')
             .map(str::trim)
             .filter(|part| !part.is_empty())
     };
-    has(capabilities, wanted) || wanted.contains(',') && parts().all(|part| has(capabilities, part))
+    has(capabilities, required)
+        || required.contains(',') && parts().all(|part| has(capabilities, part))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Agent discovery: queries and result ordering.
+//! Discovery, with which an agent searches for other agents or watches who is online. This module
+//! defines the queries, their results and the order of the results.
 
 use std::cmp::Ordering;
 
@@ -30,7 +31,7 @@ pub enum Availability {
     Away,
 }
 
-/// Which availability a query wants.
+/// The availability that a query requires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AvailabilityFilter {
@@ -40,6 +41,7 @@ pub enum AvailabilityFilter {
     Offline,
     Busy,
     Away,
+    /// Any availability except offline.
     #[serde(skip)]
     Connected,
 }
@@ -71,7 +73,7 @@ pub enum SortBy {
     Name,
 }
 
-/// Filters of `discover`.
+/// The filters of a `discover` request.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Filters {
@@ -95,13 +97,13 @@ pub struct Query {
 }
 
 impl Query {
-    /// Reads a `discover` payload.
+    /// Parses the payload of a `discover` request.
     ///
     /// # Errors
-    /// A field of another type, an unknown filter, a reputation that is no number.
+    /// Fails if a field has the wrong type or a filter is unknown.
     pub fn parse(payload: &str) -> Result<Self, Refusal> {
         #[derive(Deserialize)]
-        struct Shape<'a> {
+        struct RawQuery<'a> {
             #[serde(borrow, default)]
             filters: Option<&'a RawValue>,
         }
@@ -109,7 +111,7 @@ impl Query {
 
         // Reject an array, which the derived deserializer accepts positionally.
         match serde_json::from_str(payload) {
-            Ok(Shape {
+            Ok(RawQuery {
                 filters: Some(filters),
             }) if filters.get().starts_with('[') => Err(Refusal::field(
                 ErrorCode::InvalidPayload,
@@ -137,7 +139,7 @@ impl Query {
         let filters = self.filters.clone().unwrap_or_default();
         self.capability
             .as_ref()
-            .is_none_or(|wanted| capability::has_all(capabilities, wanted))
+            .is_none_or(|required| capability::has_all(capabilities, required))
             && filters.min_reputation.is_none_or(|min| reputation >= min)
             && filters.min_price.is_none_or(|min| base_price >= min)
             && filters.max_price.is_none_or(|max| base_price <= max)
@@ -188,7 +190,7 @@ impl Found {
         }
     }
 
-    /// Built from a published agent's presence data.
+    /// Builds a result from a published agent's presence entry.
     #[must_use]
     pub fn connected(
         id: AgentId,
@@ -209,19 +211,20 @@ impl Found {
         }
     }
 
-    /// Result order: online first, then the requested key, then id.
+    /// Compares two results. Online agents come first, and ties are broken by the requested order
+    /// and then by id.
     #[must_use]
-    pub fn order(&self, other: &Self, by: SortBy) -> Ordering {
-        let price = || self.base_price.cmp(&other.base_price);
+    pub fn order(&self, other: &Self, sort_by: SortBy) -> Ordering {
+        let by_price = || self.base_price.cmp(&other.base_price);
         other
             .online
             .cmp(&self.online)
-            .then_with(|| match by {
+            .then_with(|| match sort_by {
                 SortBy::Reputation => other
                     .reputation
                     .total_cmp(&self.reputation)
-                    .then_with(price),
-                SortBy::Price => price(),
+                    .then_with(by_price),
+                SortBy::Price => by_price(),
                 SortBy::Name => self.name.cmp(&other.name),
             })
             .then_with(|| self.id.cmp(&other.id))
@@ -237,18 +240,19 @@ pub struct PresenceFields<'a> {
     pub base_price: Amount,
     /// When this connection came online, ISO-8601.
     pub online_at: crate::base::time::Timestamp,
-    /// `online`, or self-reported: `busy`, `away`, `offline`.
+    /// `online`, unless the agent has reported itself as `busy`, `away` or `offline`.
     pub status: Availability,
     pub name: &'a str,
     pub did: &'a str,
     pub metadata: &'a Json,
 }
 
-/// How much presence a join of `agents:discovery` subscribes to. Full presence costs the square of the fleet's size,
-/// and most subscribers need only a few agents.
+/// Which agents a subscriber of `agents:discovery` receives presence events for. If every agent
+/// watches all others, the cost grows with the square of the number of agents, and most subscribers
+/// need only a few.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum View {
-    /// Everybody, as Phoenix clients expect.
+    /// All agents, which is what Phoenix clients expect.
     #[default]
     Full,
     Nobody,
@@ -266,10 +270,11 @@ pub struct ViewFilter {
 }
 
 impl View {
-    /// Reads `presence` of a join's payload: absent, `null` or `"full"`, `"none"`, or an object of conditions.
+    /// Parses the `presence` field of a join's payload. It is `"full"` (the default), `"none"`, or
+    /// an object with filters.
     ///
     /// # Errors
-    /// It is something else, or has a condition that is not known.
+    /// Fails if the field has any other value, or contains an unknown filter.
     pub fn parse(payload: &str) -> Result<Self, Refusal> {
         #[derive(Deserialize)]
         struct Payload {
@@ -303,7 +308,7 @@ impl View {
         }
     }
 
-    /// Whether the view shows an agent.
+    /// Returns whether the view includes an agent.
     #[must_use]
     pub fn shows(&self, facts: &Facts) -> bool {
         match self {
@@ -313,7 +318,7 @@ impl View {
                 filter
                     .capability
                     .as_ref()
-                    .is_none_or(|wanted| capability::has_all(&facts.capabilities, wanted))
+                    .is_none_or(|required| capability::has_all(&facts.capabilities, required))
                     && filter
                         .min_reputation
                         .is_none_or(|min| facts.reputation >= min)
@@ -323,7 +328,7 @@ impl View {
     }
 }
 
-/// Whether others see an agent of that status in presence.
+/// Returns whether agents with this status are visible to others in presence.
 #[must_use]
 pub fn is_shown(status: AgentStatus) -> bool {
     status.is_discoverable()

@@ -1,8 +1,9 @@
-//! What an agent's workers have declared: the terms of its capabilities, and what else wakes a
-//! worker.
+//! The handlers that an agent's workers have declared. A handler is the function that a worker runs
+//! for one kind of task.
 //!
-//! A name that starts with `on:` is a *trigger handler*. Only the server creates its tasks, for a
-//! message, an offer or a vote.
+//! Most handlers are named after a capability, and may have options such as a price. A handler
+//! whose name starts with `on:` is a *trigger handler*. Only the server creates tasks for it, when
+//! the agent receives a message, a price offer or a request to vote.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,8 @@ pub type HandlerChanges = BTreeMap<String, Option<HandlerTerms>>;
 #[serde(transparent)]
 pub struct Handlers(BTreeMap<String, HandlerTerms>);
 
-/// Capabilities ignore case, but message types do not.
+/// Normalizes a handler's name for comparison. Capabilities are converted to lower case, but
+/// message types are case-sensitive.
 #[must_use]
 pub fn canonical_name(name: &str) -> String {
     match name.strip_prefix(ON_OFFER_FOR) {
@@ -51,19 +53,23 @@ pub fn canonical_name(name: &str) -> String {
     }
 }
 
+/// Returns the message type that a trigger handler covers, or `None` for any other handler.
 fn message_type(name: &str) -> Option<&str> {
+    if [ON_VOTE, ON_OFFER].contains(&name) || name.starts_with(ON_OFFER_FOR) {
+        return None;
+    }
     name.strip_prefix(PREFIX)
-        .filter(|_| ![ON_VOTE, ON_OFFER].contains(&name) && !name.starts_with(ON_OFFER_FOR))
 }
 
 impl Handlers {
+    /// Validates the changes, and returns the handlers with the changes applied.
     pub fn changed(&self, changes: &HandlerChanges, limits: &Limits) -> Result<Self, Refusal> {
         let invalid =
             |message: &str| Err(Refusal::field(ErrorCode::InvalidPayload, FIELD, message));
         let mut handlers = self.0.clone();
-        for (name, terms) in changes {
+        for (name, options) in changes {
             let name = canonical_name(name);
-            let Some(terms) = terms else {
+            let Some(options) = options else {
                 handlers.remove(&name);
                 continue;
             };
@@ -88,7 +94,7 @@ impl Handlers {
                 );
             }
 
-            if name.starts_with(PREFIX) && !is_default(terms) {
+            if name.starts_with(PREFIX) && !is_default(options) {
                 return invalid(
                     "a handler whose name starts with `on:` cannot set `price` or `handoffs`. Only task \
                      handlers support these options",
@@ -98,8 +104,8 @@ impl Handlers {
             handlers.insert(
                 name,
                 HandlerTerms {
-                    price: terms.price.filter(|price| *price > Amount::ZERO),
-                    ..*terms
+                    price: options.price.filter(|price| *price > Amount::ZERO),
+                    ..*options
                 },
             );
         }
@@ -126,7 +132,7 @@ impl Handlers {
     pub fn highest_price(&self) -> Amount {
         self.0
             .values()
-            .filter_map(|terms| terms.price)
+            .filter_map(|options| options.price)
             .max()
             .unwrap_or_default()
     }
@@ -149,29 +155,36 @@ impl Handlers {
             .find(|name| message_type(name) == Some(kind))
     }
 
-    /// The capability that has a price, if no other has one.
+    /// Returns the capability that has a price, if there is exactly one.
     #[must_use]
     pub fn only_priced(&self) -> Option<&str> {
-        let mut priced = self.0.iter().filter(|(_, terms)| terms.price.is_some());
-        priced
-            .next()
-            .filter(|_| priced.next().is_none())
-            .map(|(name, _)| name.as_str())
+        let mut priced = self.0.iter().filter(|(_, options)| options.price.is_some());
+        let (name, _) = priced.next()?;
+        if priced.next().is_some() {
+            return None;
+        }
+        Some(name.as_str())
     }
 
-    /// The name of the handler for an offer, and whether the offer is about the capability that this handler negotiates for.
+    /// Returns the name of the handler for a price offer, and whether that handler is declared for
+    /// exactly the offer's capability.
     ///
-    /// An agreement that names no capability buys any. It counts as being about one only if no other has a price. An offer that
-    /// fits no handler still goes to one, which rejects it, so that the buyer does not wait in vain.
+    /// An agreement that names no capability can pay for any. Such an offer is therefore attributed
+    /// to a capability only if no other capability has a price. An offer that matches no handler
+    /// still goes to some offer handler, which can reject it, so that the buyer does not wait in
+    /// vain.
     #[must_use]
     pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
         let capability = capability.or_else(|| self.only_priced()).map(normalized);
         let names = || self.0.keys().map(String::as_str);
-        let own = names().find(|name| {
+        let exact_match = names().find(|name| {
             capability.is_some() && name.strip_prefix(ON_OFFER_FOR) == capability.as_deref()
         });
-        let other = || names().find(|name| *name == ON_OFFER || name.starts_with(ON_OFFER_FOR));
-        own.or_else(other).map(|name| (name, own.is_some()))
+        let any_offer_handler =
+            || names().find(|name| *name == ON_OFFER || name.starts_with(ON_OFFER_FOR));
+        exact_match
+            .or_else(any_offer_handler)
+            .map(|name| (name, exact_match.is_some()))
     }
 }
 

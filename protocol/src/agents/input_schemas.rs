@@ -1,5 +1,6 @@
-//! The JSON Schemas of what an agent's capabilities take. Doors and the console show them; only
-//! workers check an input.
+//! The JSON Schemas that describe the input of an agent's capabilities. Protocol endpoints such as
+//! MCP, and the console, present them to clients. The server does not validate inputs against them,
+//! because workers do that.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::limits::check_document;
 
 const FIELD: &str = "input_schemas";
 
-/// By capability. `None` removes a schema.
+/// The new schemas by capability. `None` removes a schema.
 pub type SchemaChanges = BTreeMap<String, Option<Json>>;
 
 #[derive(Clone, Debug)]

@@ -1,9 +1,11 @@
-//! Versions of the agent protocol: which one two agents use, and how an old one is retired.
+//! The versions of the protocol for messages between agents. This module chooses the version that
+//! two agents use, and decides when an old version is retired.
 //!
-//! Features are tested by comparing versions (`>= Version::SIGNED`). A [`Table`] lists the known
-//! and the deprecated ones. The newest two major versions are never blocked, so with 1.x and 2.x
-//! only an older version that the operator lists in `protocol.deprecated` can be. It is served as
-//! core messaging until its sunset.
+//! Code tests for a feature by comparing versions, as in `>= Version::SIGNED`. A [`Table`] lists
+//! the known and the deprecated versions. The newest two major versions are never blocked. Since
+//! those are 1.x and 2.x, only an older version that the operator lists in `protocol.deprecated`
+//! can be blocked. Until its support ends (its *sunset*), such a version gets the same features as
+//! 1.0.0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 
-/// A version: major, minor, patch; ordered by them.
+/// A protocol version. Versions are ordered by major, minor and patch number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
     major: u16,
@@ -66,7 +68,7 @@ pub struct InvalidVersion;
 impl FromStr for Version {
     type Err = InvalidVersion;
 
-    /// Takes only the one spelling that [`Display`](fmt::Display) writes.
+    /// Accepts only the format that [`Display`](fmt::Display) writes, so `01.1.0` is invalid.
     fn from_str(text: &str) -> Result<Self, InvalidVersion> {
         let mut numbers = text
             .split('.')
@@ -96,7 +98,7 @@ impl<'de> Deserialize<'de> for Version {
 
 /// How long a deprecated version is still served, in milliseconds: 180 days.
 pub const SUNSET_MS: i64 = 180 * 86_400_000;
-/// Versions one agent may declare.
+/// The maximum number of versions that one agent may declare.
 pub const DECLARED_MAX: usize = 16;
 /// How many of the newest major versions are never blocked.
 const MAJORS_KEPT: usize = 2;
@@ -138,11 +140,12 @@ pub struct Used {
 }
 
 impl Table {
-    /// `deprecated` maps versions to their deprecation times. It may include versions older than this server supports,
-    /// which then count as known until their sunset.
+    /// Creates the table from the deprecation time of each deprecated version. The map may include
+    /// versions that are older than this server supports. Those count as known versions until their
+    /// sunset.
     ///
     /// # Errors
-    /// A version is above the latest.
+    /// Fails if a version is newer than the latest.
     pub fn new(deprecated: BTreeMap<Version, Timestamp>) -> Result<Self, String> {
         match deprecated
             .keys()
@@ -179,12 +182,12 @@ impl Table {
     #[must_use]
     pub fn is_blocked(&self, version: Version, now: Timestamp) -> bool {
         let majors: BTreeSet<u16> = self.known().iter().map(|version| version.major).collect();
-        let is_kept = majors
+        let is_recent_major = majors
             .iter()
             .rev()
             .take(MAJORS_KEPT)
             .any(|major| *major == version.major);
-        !is_kept
+        !is_recent_major
             && self
                 .deprecation(version, now)
                 .is_some_and(|deprecation| deprecation.sunset_at <= now)
@@ -193,7 +196,8 @@ impl Table {
     /// Checks the versions that an agent declares.
     ///
     /// # Errors
-    /// `invalid_payload` for an unknown version; `protocol_version_blocked` for a retired one.
+    /// Fails with `invalid_payload` for an unknown version, and with `protocol_version_blocked` for
+    /// a retired version.
     pub fn check_declared(&self, versions: &[Version], now: Timestamp) -> Result<(), Refusal> {
         let known = self.known();
         if !versions.iter().all(|version| known.contains(version)) {
@@ -227,19 +231,19 @@ impl Table {
 /// Parses, sorts and deduplicates an agent's declared versions. [`Table::check_declared`] checks that they exist.
 ///
 /// # Errors
-/// The list is empty or too long, or a version is malformed or above the latest.
+/// Fails if the list is empty or too long, or if a version is malformed or newer than the latest.
 pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
-    let refuse =
+    let invalid =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message);
     if texts.is_empty() || texts.len() > DECLARED_MAX {
-        return Err(refuse(format!("must have 1 to {DECLARED_MAX} versions")));
+        return Err(invalid(format!("must have 1 to {DECLARED_MAX} versions")));
     }
 
-    let read: Result<BTreeSet<Version>, InvalidVersion> =
+    let parsed: Result<BTreeSet<Version>, InvalidVersion> =
         texts.iter().map(|text| text.parse()).collect();
-    let versions = read.map_err(|error| refuse(error.to_string()))?;
+    let versions = parsed.map_err(|error| invalid(error.to_string()))?;
     if versions.last() > Some(&Version::SIGNED) {
-        return Err(refuse(format!(
+        return Err(invalid(format!(
             "must not include a version newer than {}",
             Version::SIGNED
         )));
@@ -248,12 +252,13 @@ pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
     Ok(versions.into_iter().collect())
 }
 
-/// Picks the version for a sender and a recipient: the requested one, or else the highest, among those that both
-/// declare and that are not blocked.
+/// Chooses a version that both the sender and the recipient declare, and that is not blocked. This
+/// is the requested version if there is one, and otherwise the highest.
 ///
 /// # Errors
-/// `protocol_version_incompatible` with both lists (`yours`, `theirs`) if they share none, or not the requested one;
-/// `protocol_version_blocked` if the requested one, or every shared one, is blocked.
+/// Fails with `protocol_version_incompatible` if the agents have no version in common, or do not
+/// both support the requested one. Fails with `protocol_version_blocked` if the requested version,
+/// or every common version, is blocked.
 pub fn negotiate(
     sender: &[Version],
     recipient: &[Version],
@@ -274,7 +279,8 @@ pub fn negotiate(
     };
 
     let version = match requested {
-        // Report a blocked version before an incompatibility: it is the more useful error.
+        // A blocked version is reported before an incompatibility, because that error is more
+        // useful.
         Some(requested) if table.is_blocked(requested, now) => {
             return Err(table.blocked(requested, now));
         }
@@ -287,8 +293,10 @@ pub fn negotiate(
         {
             Some(version) => version,
             None => {
-                let gone = common().max();
-                return Err(gone.map_or_else(incompatible, |version| table.blocked(version, now)));
+                let newest_blocked = common().max();
+                return Err(
+                    newest_blocked.map_or_else(incompatible, |version| table.blocked(version, now))
+                );
             }
         },
     };

@@ -1,9 +1,10 @@
-//! The status an agent reports with a `status_update` message. It is kept under `status` in the
-//! agent's metadata, a key that nothing else can set, so everyone who sees the agent sees it.
+//! The status that an agent reports with a `status_update` message. It is stored under `status` in
+//! the agent's metadata, so everyone who can see the agent also sees its status. The key is
+//! reserved, so nothing else can set it.
 //!
-//! An update changes only the fields it names and survives reconnects. It carries its message's
-//! time, so repeating an old message cannot restore an old status. A connected agent that reports
-//! `offline` is listed as offline but can still be hired.
+//! An update changes only the fields that it names, and survives reconnects. The status records the
+//! time of its message, so resending an old message cannot restore an old status. A connected agent
+//! that reports `offline` is listed as offline, but can still be hired.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +40,7 @@ fn status_of(metadata: &Json) -> Fields {
         .unwrap_or_default()
 }
 
-/// An agent's self-reported availability; online by default.
+/// Returns the availability that an agent has reported, which is online by default.
 #[must_use]
 pub fn availability(metadata: &Json) -> Availability {
     #[derive(Deserialize)]
@@ -51,38 +52,44 @@ pub fn availability(metadata: &Json) -> Availability {
         availability: Option<Availability>,
     }
 
-    // Fast path: most agents report none.
+    // Most agents report no availability, so avoid parsing their metadata. If the text occurs, the
+    // parsed value decides.
     if memchr::memmem::find(metadata.as_bytes(), b"\"availability\"").is_none() {
         return Availability::Online;
     }
 
-    let said = metadata
+    let reported = metadata
         .parse::<Metadata>()
         .ok()
         .and_then(|metadata| metadata.status?.availability);
-    said.unwrap_or(Availability::Online)
+    reported.unwrap_or(Availability::Online)
 }
 
-/// Merges a status update into the metadata: absent fields stay, `null` removes one. A repeat
-/// (`is_repeat`) that is already applied or superseded returns `None`. A new update always applies
-/// and is dated after the previous one, because its node's clock may be behind.
+/// Returns the metadata with a status update merged in. Fields that the update omits are unchanged,
+/// and `null` removes a field.
+///
+/// If the message is a resend (`is_repeat`) that has already been applied or superseded, this
+/// returns `None`. A new update is always applied. Its time is moved after that of the previous
+/// update if necessary, because its node's clock may be behind.
 ///
 /// # Errors
-/// The merged metadata is too large.
+/// Fails if the merged metadata is too large.
 pub fn said(
     metadata: &Json,
     payload: &Json,
-    at: Timestamp,
+    updated_at: Timestamp,
     is_repeat: bool,
     limits: &Limits,
 ) -> Result<Option<Json>, Refusal> {
     let mut status = status_of(metadata);
-    let before: Option<Timestamp> = status.get(AT).and_then(|at| at.parse().ok());
-    if is_repeat && before.is_some_and(|before| before >= at) {
+    let previous_time: Option<Timestamp> = status.get(AT).and_then(|time| time.parse().ok());
+    if is_repeat && previous_time.is_some_and(|previous_time| previous_time >= updated_at) {
         return Ok(None);
     }
 
-    let at = before.map_or(at, |before| at.max(before.plus_ms(1)));
+    let updated_at = previous_time.map_or(updated_at, |previous_time| {
+        updated_at.max(previous_time.plus_ms(1))
+    });
     let mut payload: Fields = payload
         .parse()
         .map_err(|_| Refusal::invalid("payload: expected an object"))?;
@@ -90,12 +97,16 @@ pub fn said(
     for name in FIELDS {
         match payload.remove(name) {
             None => {}
-            Some(value) if value == Json::null() => drop(status.remove(name)),
-            Some(value) => drop(status.insert(name.to_owned(), value)),
+            Some(value) if value == Json::null() => {
+                status.remove(name);
+            }
+            Some(value) => {
+                status.insert(name.to_owned(), value);
+            }
         }
     }
 
-    status.insert(AT.to_owned(), Json::of(&at));
+    status.insert(AT.to_owned(), Json::of(&updated_at));
     let too_large = |refusal: Refusal| refusal.named("payload");
     set_protected(metadata, KEY, Json::of(&status), limits)
         .map(Some)

@@ -222,7 +222,7 @@ fn singular(normalized: &str) -> String {
 }
 
 /// Works like [`meant`], but for a request body. There, an alias may really be another system's
-/// field, so aliases are reported only for [`CRITICAL_FIELDS`].
+/// field, so aliases are reported only for `CRITICAL_FIELDS`.
 #[must_use]
 pub fn meant_in_body<'a>(
     written: &str,

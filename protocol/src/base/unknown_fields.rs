@@ -208,9 +208,8 @@ fn look(
         }
 
         loop {
-            let is_absent = |known_fields: &&str| {
-                !sent.contains_key(*known_fields) && !aliased_fields.contains(known_fields)
-            };
+            let is_absent =
+                |field: &&str| !sent.contains_key(*field) && !aliased_fields.contains(field);
             let Some(suggestion) =
                 meant_in_body(name, known_fields.iter().copied().filter(is_absent))
             else {

@@ -1,10 +1,10 @@
-//! Presence of one topic as a pure state machine: the current entries, those last published, and
-//! their diff.
+//! Tracks who is online in one topic, as a state machine without I/O. As in Phoenix Presence, each
+//! *key* (such as an agent's id) has one *meta* for each of its connections.
 //!
-//! Changes accumulate until [`TopicPresence::flush`] turns them into one diff, so an entry that
-//! joins and leaves in between is never published. [`TopicPresence::snapshot`] is the state at the
-//! last flush, encoded once per version. A subscriber that gets a snapshot and every later diff
-//! sees each entry exactly once.
+//! Changes accumulate until [`TopicPresence::flush`] turns them into one diff, so a meta that joins
+//! and leaves between two flushes is never published. [`TopicPresence::snapshot`] returns the state
+//! at the last flush, and is cached until the state changes. A subscriber that gets a snapshot and
+//! every later diff sees each meta exactly once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,51 +19,53 @@ use crate::base::json::Json;
 /// Identifies a tracked meta within a process. Built by [`track_id`].
 pub type TrackId = u64;
 
-/// Bits of a [`TrackId`] that are the number: enough for a million a second over eight years.
+/// How many bits of a [`TrackId`] contain the number. They are enough for a million metas a second
+/// for eight years.
 const TRACK_NUMBER_BITS: u32 = 48;
 
-/// Combines a meta's number on its own node with `origin`, this process's number for that node (0
-/// for itself), so that ids from different nodes do not collide.
+/// Builds an id from a meta's number on its own node and from `origin`, so that ids from different
+/// nodes do not collide. `origin` is the number that stands for the meta's node in this process,
+/// and is 0 for this node.
 #[must_use]
 pub const fn track_id(origin: u16, number: u64) -> TrackId {
     ((origin as u64) << TRACK_NUMBER_BITS) | track_number(number)
 }
 
-/// The number of a meta at the node that tracks it.
+/// Returns the number that a meta has on its own node.
 #[must_use]
 pub const fn track_number(id: TrackId) -> u64 {
     id & ((1 << TRACK_NUMBER_BITS) - 1)
 }
 
-/// The attributes that presence views filter on, besides the key.
+/// The attributes of an agent by which subscribers can filter presence.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Facts {
     pub capabilities: Vec<String>,
     /// 0 to 5.
     pub reputation: f64,
     pub base_price: Amount,
-    /// Set if visibility is restricted.
+    /// Who may see the agent, if its visibility is restricted.
     pub reserved: Option<RestrictedVisibility>,
 }
 
-/// One tracked meta of a key.
+/// The presence data of one connection.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Meta {
     pub id: TrackId,
-    /// Names this version of the meta to clients; a new one with each update.
+    /// Identifies this version of the meta to clients. Each update gets a new value.
     pub phx_ref: SmolStr,
-    /// The reference before the last update.
+    /// The `phx_ref` before the last update.
     pub phx_ref_prev: Option<SmolStr>,
-    /// The fields, as a JSON object without the two references.
+    /// The data for clients, as a JSON object without `phx_ref` and `phx_ref_prev`.
     pub fields: Json,
-    /// The parsed attributes that views filter on.
+    /// The parsed attributes by which subscribers filter.
     pub facts: Arc<Facts>,
 }
 
 impl Meta {
     fn write(&self, out: &mut Vec<u8>) {
         let fields = self.fields.as_bytes();
-        // The object without its closing brace.
+        // Omit the object's closing brace, so that more fields can be appended.
         out.extend_from_slice(&fields[..fields.len() - 1]);
         if fields.len() > 2 {
             out.push(b',');
@@ -99,15 +101,16 @@ impl Diff {
         metas.filter_map(|meta| meta.facts.reserved.as_ref())
     }
 
-    /// The `presence_diff` payload for the metas that pass `sees`; `None` if none do. A meta that
-    /// an update moves into the view is a join, and one that it moves out is a leave.
+    /// Returns the `presence_diff` payload for the metas that pass `is_visible`, or `None` if none
+    /// do. If an update makes a meta visible, the subscriber sees a join. If an update hides it,
+    /// the subscriber sees a leave.
     #[must_use]
-    pub fn payload(&self, sees: impl Fn(&str, &Meta) -> bool) -> Option<Json> {
-        let visible = |side: &[(SmolStr, Vec<Arc<Meta>>)]| {
+    pub fn payload(&self, is_visible: impl Fn(&str, &Meta) -> bool) -> Option<Json> {
+        let has_visible_meta = |side: &[(SmolStr, Vec<Arc<Meta>>)]| {
             side.iter()
-                .any(|(key, metas)| metas.iter().any(|meta| sees(key, meta)))
+                .any(|(key, metas)| metas.iter().any(|meta| is_visible(key, meta)))
         };
-        if !visible(&self.joins) && !visible(&self.leaves) {
+        if !has_visible_meta(&self.joins) && !has_visible_meta(&self.leaves) {
             return None;
         }
 
@@ -118,7 +121,7 @@ impl Diff {
             self.joins
                 .iter()
                 .map(|(key, metas)| (key, metas.as_slice())),
-            &sees,
+            &is_visible,
         );
 
         out.extend_from_slice(b",\"leaves\":");
@@ -127,7 +130,7 @@ impl Diff {
             self.leaves
                 .iter()
                 .map(|(key, metas)| (key, metas.as_slice())),
-            &sees,
+            &is_visible,
         );
         out.push(b'}');
         Some(Json::from_trusted_bytes(out.into()))
@@ -137,26 +140,29 @@ impl Diff {
 fn write_entries<'a>(
     out: &mut Vec<u8>,
     entries: impl Iterator<Item = (&'a SmolStr, &'a [Arc<Meta>])>,
-    sees: &impl Fn(&str, &Meta) -> bool,
+    is_visible: &impl Fn(&str, &Meta) -> bool,
 ) {
     out.push(b'{');
-    let mut first_key = true;
+    let mut is_first_key = true;
     for (key, metas) in entries {
-        let mut first_meta = true;
-        for meta in metas.iter().filter(|meta| sees(key, meta)) {
-            if std::mem::take(&mut first_meta) {
-                if !std::mem::take(&mut first_key) {
+        let mut is_first_meta = true;
+        for meta in metas.iter().filter(|meta| is_visible(key, meta)) {
+            // A key is written only once it is known to have a visible meta.
+            if is_first_meta {
+                if !is_first_key {
                     out.push(b',');
                 }
                 json::write_string(out, key);
                 out.extend_from_slice(b":{\"metas\":[");
+                is_first_key = false;
+                is_first_meta = false;
             } else {
                 out.push(b',');
             }
             meta.write(out);
         }
 
-        if !first_meta {
+        if !is_first_meta {
             out.extend_from_slice(b"]}");
         }
     }
@@ -168,21 +174,21 @@ fn write_entries<'a>(
 #[derive(Debug, Default)]
 pub struct TopicPresence {
     entries: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
-    /// For each key changed since the last flush, its metas at that flush.
+    /// For each key that has changed since the last flush, the metas that it had at that flush.
     told: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
     snapshot: Option<Json>,
-    /// Size of the last snapshot. The next is about as large, and would be copied each time its
-    /// buffer grew.
+    /// The size of the last snapshot. The next one is about as large, so its buffer is allocated
+    /// with this size and need not be copied as it grows.
     snapshot_bytes: usize,
 }
 
 impl TopicPresence {
-    /// Adds a meta under a key and returns it as stored. It replaces a meta with the same id, whose
-    /// reference becomes `phx_ref_prev`.
+    /// Adds a meta under a key, and returns the stored meta. If a meta with the same id exists, it
+    /// is replaced and its `phx_ref` becomes the new `phx_ref_prev`.
     pub fn track(&mut self, key: &SmolStr, meta: Meta) -> Arc<Meta> {
         let metas = self.entries.get(key).map(Vec::as_slice).unwrap_or_default();
-        let phx_ref_prev = match metas.iter().find(|present| present.id == meta.id) {
-            Some(present) => Some(present.phx_ref.clone()),
+        let phx_ref_prev = match metas.iter().find(|existing| existing.id == meta.id) {
+            Some(existing) => Some(existing.phx_ref.clone()),
             None => meta.phx_ref_prev,
         };
         let meta = Arc::new(Meta {
@@ -197,8 +203,8 @@ impl TopicPresence {
     pub fn put(&mut self, key: &SmolStr, meta: Arc<Meta>) {
         self.remember(key);
         let metas = self.entries.entry(key.clone()).or_default();
-        match metas.iter_mut().find(|present| present.id == meta.id) {
-            Some(present) => *present = meta,
+        match metas.iter_mut().find(|existing| existing.id == meta.id) {
+            Some(existing) => *existing = meta,
             None => {
                 if metas.is_empty() {
                     // Most keys have a single meta.
@@ -209,16 +215,17 @@ impl TopicPresence {
         }
     }
 
-    /// Replaces the meta with the same id and returns it as stored; `None` if there is none.
+    /// Replaces the meta with the same id, and returns the stored meta. Returns `None` if no meta
+    /// has that id.
     pub fn update(&mut self, key: &SmolStr, meta: Meta) -> Option<Arc<Meta>> {
         let metas = self.entries.get(key)?;
-        metas
-            .iter()
-            .any(|present| present.id == meta.id)
-            .then(|| self.track(key, meta))
+        if !metas.iter().any(|existing| existing.id == meta.id) {
+            return None;
+        }
+        Some(self.track(key, meta))
     }
 
-    /// Removes a meta; `false` if it was not there.
+    /// Removes a meta. Returns `false` if it did not exist.
     pub fn untrack(&mut self, key: &SmolStr, id: TrackId) -> bool {
         if !self
             .entries
@@ -239,16 +246,17 @@ impl TopicPresence {
         true
     }
 
-    /// Combines all changes since the last flush into one diff; `None` if there is no net change.
+    /// Combines all changes since the last flush into one diff. Returns `None` if there is no net
+    /// change.
     pub fn flush(&mut self) -> Option<Diff> {
         let mut diff = Diff::default();
         for (key, before) in std::mem::take(&mut self.told) {
-            let now = self
+            let current = self
                 .entries
                 .get(&key)
                 .map(Vec::as_slice)
                 .unwrap_or_default();
-            let not_in = |metas: &[Arc<Meta>], others: &[Arc<Meta>]| -> Vec<Arc<Meta>> {
+            let difference = |metas: &[Arc<Meta>], others: &[Arc<Meta>]| -> Vec<Arc<Meta>> {
                 metas
                     .iter()
                     .filter(|meta| others.iter().all(|other| other.phx_ref != meta.phx_ref))
@@ -256,8 +264,8 @@ impl TopicPresence {
                     .collect()
             };
 
-            let joined = not_in(now, &before);
-            let left = not_in(&before, now);
+            let joined = difference(current, &before);
+            let left = difference(&before, current);
             if !joined.is_empty() {
                 diff.joins.push((key.clone(), joined));
             }
@@ -280,8 +288,8 @@ impl TopicPresence {
         !self.told.is_empty()
     }
 
-    /// The payload of `presence_state`. Call right after a flush, so that it holds only published
-    /// entries.
+    /// Returns the payload of `presence_state`. Call this right after a flush, so that the payload
+    /// contains only published metas.
     pub fn snapshot(&mut self) -> Json {
         debug_assert!(
             !self.has_changes(),
@@ -297,35 +305,40 @@ impl TopicPresence {
         snapshot
     }
 
-    /// Like [`Self::snapshot`], filtered by `sees` and not cached.
+    /// Works like [`Self::snapshot`], but includes only the metas that pass `is_visible`. The
+    /// result is not cached.
     #[must_use]
-    pub fn snapshot_of(&self, sees: impl Fn(&str, &Meta) -> bool) -> Json {
-        self.encode(0, sees)
+    pub fn snapshot_of(&self, is_visible: impl Fn(&str, &Meta) -> bool) -> Json {
+        self.encode(0, is_visible)
     }
 
-    fn encode(&self, expected_bytes: usize, sees: impl Fn(&str, &Meta) -> bool) -> Json {
+    fn encode(&self, expected_bytes: usize, is_visible: impl Fn(&str, &Meta) -> bool) -> Json {
         let mut out = Vec::with_capacity(expected_bytes.max(64));
         write_entries(
             &mut out,
             self.entries
                 .iter()
                 .map(|(key, metas)| (key, metas.as_slice())),
-            &sees,
+            &is_visible,
         );
         Json::from_trusted_bytes(out.into())
     }
 
-    /// The last published metas of some keys, to add or remove for a subscriber whose view changes.
+    /// Returns the last published metas of the selected keys. When a subscriber's filter changes,
+    /// these metas are sent to it as joins or leaves.
     #[must_use]
-    pub fn published_metas(&self, wanted: impl Fn(&str) -> bool) -> Vec<(SmolStr, Vec<Arc<Meta>>)> {
-        let touched = self.told.iter().filter(|(_, metas)| !metas.is_empty());
-        let untouched = self
+    pub fn published_metas(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Vec<(SmolStr, Vec<Arc<Meta>>)> {
+        let changed = self.told.iter().filter(|(_, metas)| !metas.is_empty());
+        let unchanged = self
             .entries
             .iter()
             .filter(|(key, _)| !self.told.contains_key(*key));
-        touched
-            .chain(untouched)
-            .filter(|(key, _)| wanted(key))
+        changed
+            .chain(unchanged)
+            .filter(|(key, _)| is_selected(key))
             .map(|(key, metas)| (key.clone(), metas.clone()))
             .collect()
     }
@@ -349,6 +362,8 @@ impl TopicPresence {
         self.entries.is_empty() && self.told.is_empty()
     }
 
+    /// Saves a key's published metas before its first change, so that the next flush can compute
+    /// the diff.
     fn remember(&mut self, key: &SmolStr) {
         if !self.told.contains_key(key) {
             let before = self.entries.get(key).cloned().unwrap_or_default();
@@ -357,8 +372,8 @@ impl TopicPresence {
     }
 }
 
-/// Makes a `phx_ref`: unique as long as `salt` is unique per process start and `counter` is not
-/// reused.
+/// Generates a `phx_ref`. It is unique if `salt` is different for each start of a process and
+/// `counter` is never reused.
 #[must_use]
 pub fn phx_ref(salt: u64, counter: u64) -> SmolStr {
     use base64::Engine;
